@@ -55,6 +55,25 @@ MODULES_MAX = 84
 """How many modules of this library a small job loads. One that only few jobs need can be loaded
 late: see ``map_reduce/late.py``."""
 
+WITH_FILES = """
+import os, re, sys
+from pathlib import Path
+
+from map_reduce import ServerInterface
+
+folder, search = Path(os.environ["FOLDER"]), re.compile("b").search
+(folder / "text").write_text("a\\nb\\n")
+
+def matching(number, line):
+    import sys
+    return [(name, 1) for name in sys.modules if search(line)]
+
+with ServerInterface(quiet=True, slots=1) as server:
+    job = server.startup(folder / "text", matching, lambda name, ones: name, save_as="lines")
+    [saved] = job.save(folder / "out", timeout_s=60)
+print(saved.read_text(), *sys.modules)
+"""
+
 BEFORE_WORKERS = """
 import sys
 
@@ -96,6 +115,15 @@ def test_a_small_job_loads_nothing_that_it_does_not_need() -> None:
     assert sorted(loaded & OF_NO_USE) == []
     ours = [name for name in loaded if name.partition(".")[0] == "map_reduce"]
     assert len(ours) <= MODULES_MAX, sorted(ours)
+
+
+@pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
+def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("FOLDER", str(tmp_path))
+    loaded = loaded_by(WITH_FILES)  # by the script or by its worker
+    assert {"map_reduce.client.saving", "map_reduce.workers.attempt"} <= loaded
+    slow = {"asyncio", "concurrent", "logging", "cloudpickle", "hashlib", "isal"}
+    assert sorted(loaded & slow) == []
 
 
 def test_workers_do_not_wait_for_imports_that_can_happen_while_they_start() -> None:

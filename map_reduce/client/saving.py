@@ -11,30 +11,36 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import json
-import logging
 import os
 import re
-import shutil
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol
+from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from map_reduce.client.handle import ResultPairs, fetch_result
 from map_reduce.client.inputs import encoded_options, local_path, warn
 from map_reduce.client.shipping import unpickle_next
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.formats import encoded, line_of, packer, split_format, unfit
-from map_reduce.inputs import stores
 from map_reduce.inputs.files import broken_address, is_address
-from map_reduce.messages import OutputPart
+from map_reduce.late import Late, Log
+from map_reduce.messages import OutputPart, Storage
+from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.server.access import Access
+
+if TYPE_CHECKING:
+    import shutil
+    import tempfile
+    from concurrent import futures
+
+    from map_reduce.inputs import stores
+else:  # most results are saved in a folder
+    shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
+    stores = Late("map_reduce.inputs.stores")
 
 # ----------------------------------------------------------------------
 # Save results in a folder or in a store such as S3: either all files appear there, or none.
@@ -47,11 +53,11 @@ from map_reduce.server.access import Access
 #     a store     files of this machine ──▶ uploads that nobody sees ──▶ .saving ──▶ objects
 
 
-log = logging.getLogger(__name__)
+log = Log(__name__)
 
 NOTE = ".saving"
 
-STORES = ("s3", "s3a", "gs", "gcs", *stores.SCHEMES)
+OBJECT_STORES = ("s3", "s3a", "gs", "gcs")
 
 
 class Destination(Protocol):
@@ -100,12 +106,10 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in STORES:
-        from map_reduce.inputs.stores import shown
-
+    if path.partition("://")[0].lower() not in (*OBJECT_STORES, *stores.SCHEMES):
         raise OutputError(
-            f"results cannot be saved at {shown(path)!r}, only in folders, at s3://, gs:// and "
-            "hdfs://; save them in a folder, and copy it"
+            f"results cannot be saved at {stores.shown(path)!r}, only in folders, at s3://, gs:// "
+            "and hdfs://; save them in a folder, and copy it"
         )
     return InStore(path.rstrip("/"), encoded_options(options))
 
@@ -274,9 +278,6 @@ class InStore:
     """A place in a store. Uploaded files can be seen there only after they are published."""
 
     def __init__(self, address: str, options: str) -> None:
-        from map_reduce.inputs import stores
-        from map_reduce.messages import Storage
-
         self._address = address
         self._shown = stores.shown(address)
         self._said = partial(stores.explained, storage=Storage(options=options))
@@ -288,7 +289,7 @@ class InStore:
         self._files = store.files
         self._path = store.path.rstrip("/")
         self._written: dict[str, Path] = {}
-        self._uploads: dict[str, Future[Any]] = {}
+        self._uploads: dict[str, futures.Future[Any]] = {}
         self._committed: set[str] = set()
         self._stopped = threading.Event()
         self._is_publishing = self._is_published = False
@@ -315,7 +316,8 @@ class InStore:
         self.check()
         folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
         self._folder = Path(self._held.enter_context(folder))
-        self._threads = self._held.enter_context(ThreadPoolExecutor(AT_ONCE, "map-reduce-save"))
+        threads = futures.ThreadPoolExecutor(AT_ONCE, "map-reduce-save")
+        self._threads = self._held.enter_context(threads)
         return self
 
     def __exit__(self, *error: object) -> None:

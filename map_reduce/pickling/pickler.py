@@ -33,7 +33,7 @@ from map_reduce.pickling.functions import (
     place_of,
     submodules_of,
 )
-from map_reduce.pickling.objects import MAINS, THIS_LIBRARY, is_own, is_put_together, reduced
+from map_reduce.pickling.objects import MAINS, is_own, is_put_together, reduced
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
@@ -43,6 +43,10 @@ else:
 _NOT_SENT = ("__builtins__", "__spec__", "__loader__", "__cached__")
 _OF_MODULE = ("__package__", "__name__", "__path__", "__file__")
 _PLAIN = frozenset((int, float, str, bytes, bool, tuple, type(None)))
+OF_CLOUDPICKLE = frozenset(
+    ("builtins", "_io", "_weakrefset", "abc", "dataclasses", "logging", "typing")
+)
+"""The modules of the types for which cloudpickle has its own functions."""
 _IS_LAZY = sys.version_info >= (3, 14)
 """Annotations are evaluated on access."""
 
@@ -319,9 +323,10 @@ class Pickler(pickle.Pickler):
 @functools.lru_cache(maxsize=1024)
 def _way_of_cloudpickle(kind: Any) -> Callable[[Any], Any] | None:
     """Return cloudpickle's function for objects of this type, if it has one."""
-    by_name = types.FunctionType, types.BuiltinFunctionType, type
-    if issubclass(kind, by_name) or kind.__module__.partition(".")[0] == THIS_LIBRARY:
+    if issubclass(kind, types.FunctionType | types.BuiltinFunctionType | type):
         return None
+    if kind.__module__ not in OF_CLOUDPICKLE and "cloudpickle" not in sys.modules:
+        return None  # importing it takes longer than a small job, and nobody has added types to it
     return machinery.Pickler._dispatch_table.get(kind)  # type: ignore[no-any-return]
 
 

@@ -14,11 +14,13 @@ import sysconfig
 import types
 import weakref
 
+import cloudpickle
 import numpy
 import pytest
 from hypothesis.utils import conventions
 
 from map_reduce.pickling import DataPickler, Pickler, ValuePickler, dump_bytes, objects, rebuild
+from map_reduce.pickling.pickler import OF_CLOUDPICKLE
 
 
 class Proxy:
@@ -279,3 +281,8 @@ def test_a_copy_of_an_open_file_can_only_be_read(tmp_path, mode):
         for change in (lambda: print("three", file=copy), copy.truncate):
             with pytest.raises(io.UnsupportedOperation, match="open it inside the function"):
                 change()
+
+
+def test_cloudpickle_has_its_own_functions_only_for_types_of_the_modules_that_we_expect():
+    kinds = [kind for kind in cloudpickle.Pickler._dispatch_table if isinstance(kind, type)]
+    assert {kind.__module__ for kind in kinds} <= OF_CLOUDPICKLE
