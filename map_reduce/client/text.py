@@ -15,7 +15,6 @@ import contextlib
 import errno
 import fcntl
 import itertools
-import logging
 import os
 import signal
 import threading
@@ -51,13 +50,14 @@ from map_reduce.inputs.rows import (
     line_ends,
     look,
 )
+from map_reduce.late import Log
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.server.configs import processors
 
 if TYPE_CHECKING:
     from map_reduce.inputs.stores import StoreFile
 
-log = logging.getLogger(__name__)
+log = Log(__name__)
 
 SPLITS_PER_SLOT = 4
 """Splits for each slot, if the two limits below allow it."""
@@ -67,6 +67,10 @@ SPLIT_BYTES_MAX = 64 << 20
 FAR_SPLIT_BYTES_MIN = 8 << 20
 """For a file at an address. Counting its lines means fetching it twice, so only larger files are
 cut, and only if there are few files."""
+
+LAST_SHARES = (4, 2, 1)
+"""Slots never work at the same speed, so some wait while others map their last split. To shorten
+that wait, each slot's last two splits are a half and a quarter as long as the others."""
 
 SCANNED_PARTS_MAX = 8
 """For a compressed file or an array: the process that reads the last part has to read all of it."""
@@ -153,7 +157,7 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
     unread = list(files.unread)
     kind = kind_of(files.format)
     total_bytes = 0
-    for path in files.paths:
+    for number, path in enumerate(files.paths, 1):
         try:
             with _opened(path, files) as (file, whole, stamp):
                 if stamp is not None:
@@ -164,7 +168,9 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                     processes = round(slots * whole.end / size_bytes)
                     if stamp is None:
                         processes = min(processes, whole.end // FAR_SPLIT_BYTES_MIN)
-                    splits += _parts(whole, file, pieces, numbered=numbered, processes=processes)
+                    is_last = number == len(files.paths) and stamp is not None
+                    shares = _last_shares(pieces, slots) if is_last else [1] * pieces
+                    splits += _parts(whole, file, shares, numbered=numbered, processes=processes)
                 elif whole.end or not kind.unit:
                     splits.append(whole)
                 total_bytes += whole.end
@@ -174,6 +180,16 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
             unread.append(UnreadFile(files.name_of(path), str(error)))
     found = _combined(splits, wanted, slots)
     return FilePlan(found, tuple(stamps.values()), total_bytes, tuple(unread))
+
+
+def _last_shares(pieces: int, slots: int) -> list[int]:
+    """Return the relative sizes of about so many parts of a job's last file, so that all slots end
+    at about the same time."""
+    rounds = round(pieces / slots)
+    if slots == 1 or rounds < 2:
+        return [1] * pieces
+    usual, *shorter = LAST_SHARES
+    return [share for share in [usual] * (rounds - 1) + shorter for _ in range(slots)]
 
 
 @contextlib.contextmanager
@@ -265,12 +281,12 @@ def _is_written_here(status: os.stat_result) -> bool:
 def _parts(
     whole: FileText,
     file: OpenFile | StoreFile,
-    pieces: int,
+    shares: Sequence[int],
     *,
     numbered: bool = True,
     processes: int = 1,
 ) -> list[FileText]:
-    """Cut the file into about ``pieces`` parts, if possible.
+    """Cut the file into parts of about these relative sizes, if possible; a table into even ones.
 
     ``processes``: number of parts for a compressed file or an array.
     """
@@ -279,6 +295,7 @@ def _parts(
     if not (kind.is_cut or kind.is_scanned):
         return [whole]
     if kind.is_table:
+        pieces = round(sum(shares) / shares[0])
         return _between(whole, kind.parts(file, whole, pieces), whole.format)
     try:
         first = file.read_at(0, LOOK_BYTES)
@@ -291,7 +308,7 @@ def _parts(
         ends = line_ends(format)
         if ends.carries:
             return [whole]
-        where = file, path, size, pieces
+        where = file, path, size, shares
         if not kind_of(format).follows_lines:
             starts = record_starts(*where, format, start)
         elif numbered or format.rows.kind:  # what is wrong with a row is told with its number
@@ -447,7 +464,7 @@ def lines_from_all_over(files: FileInput, places: int, bytes_max: int) -> Iterat
         with _opened(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = _parts(whole, file, share, numbered=False) if whole.end else []
+                parts = _parts(whole, file, [1] * share, numbered=False) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         for part in parts:
@@ -466,9 +483,9 @@ def _bounded(value: int, low: int, high: int) -> int:
 # ----------------------------------------------------------------------
 # Find where to cut a file of lines, and the line numbers at these places.
 #
-# First the cuts are found: for each n-th of the file, the first line end after its beginning. This
-# reads little. Then the lines between the cuts are counted, which reads all bytes up to the last
-# cut::
+# First the cuts are found: for each share of the file, the first line end after its beginning.
+# This reads little. Then the lines between the cuts are counted, which reads all bytes up to the
+# last cut::
 #
 #     file     ├────────╮──────────╮─────────╮──────────┤
 #     cuts     0        a          b         c             (behind a line end each)
@@ -486,15 +503,21 @@ BYTES_PER_THREAD_MIN = 4 << 20
 
 
 def line_starts(
-    file: OpenFile | StoreFile, path: str, size: int, pieces: int, ends: LineEnds, start: int = 0
+    file: OpenFile | StoreFile,
+    path: str,
+    size: int,
+    shares: Sequence[int],
+    ends: LineEnds,
+    start: int = 0,
 ) -> list[tuple[int, int]]:
-    """Return the (byte, line number) at which each of ``pieces`` equal parts of a file starts.
+    """Return the (byte, line number) at which each part of a file starts.
 
     There are fewer parts if lines are longer than parts.
 
     Args:
         file: its read position is not used.
         size: its length in bytes, at least 1.
+        shares: the relative sizes of the parts.
         ends: the marks at which its lines end.
         start: where the first line starts.
 
@@ -502,17 +525,22 @@ def line_starts(
         InputChangedError: the file is shorter than ``size``.
         OSError: the file cannot be read.
     """
-    cuts = line_cuts(file, path, size, pieces, ends, start)
+    cuts = line_cuts(file, path, size, shares, ends, start)
     [counts] = _counted(file, path, list(pairwise(cuts)), ends)
     return list(zip(cuts, accumulate(counts, initial=0), strict=True))
 
 
 def record_starts(
-    file: OpenFile | StoreFile, path: str, size: int, pieces: int, format: TextFormat, start: int
+    file: OpenFile | StoreFile,
+    path: str,
+    size: int,
+    shares: Sequence[int],
+    format: TextFormat,
+    start: int,
 ) -> list[tuple[int, int]]:
     """Return the same for records of several lines: each cut moves to the beginning of a record."""
     kind, ends = kind_of(format), line_ends(format)
-    cuts = line_cuts(file, path, size, pieces, ends, start)
+    cuts = line_cuts(file, path, size, shares, ends, start)
     sign = kind.sign(format)
     counts = _counted(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
     lines, signs = accumulate(counts[0]), accumulate(counts[1]) if sign else itertools.repeat(0)
@@ -543,17 +571,24 @@ def _lines(
 
 
 def line_cuts(
-    file: OpenFile | StoreFile, path: str, size: int, pieces: int, ends: LineEnds, start: int = 0
+    file: OpenFile | StoreFile,
+    path: str,
+    size: int,
+    shares: Sequence[int],
+    ends: LineEnds,
+    start: int = 0,
 ) -> list[int]:
     """Return the bytes at which the parts start, without line numbers; reads little of the file."""
     cuts = [start]
-    part = 1
-    while part < pieces:
-        end = _end_of_line(file, path, max(cuts[-1], part * size // pieces - 1), size, ends)
+    *befores, total = accumulate(shares)
+    for before in befores:
+        wanted = before * size // total
+        if len(cuts) > 1 and wanted <= cuts[-1]:
+            continue  # a long line has all of this share
+        end = _end_of_line(file, path, max(cuts[-1], wanted - 1), size, ends)
         if end >= size:
             break
         cuts.append(end)
-        part = end * pieces // size + 1
     return cuts
 
 

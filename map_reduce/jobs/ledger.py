@@ -127,6 +127,9 @@ REDUCE_TASKS_PER_SLOT = 2
 REDUCE_TASK_BYTES_MIN = 1 << 20
 """Smaller tasks are not worthwhile."""
 
+LONG_REDUCE_TASKS_PER_SLOT, LONG_REDUCE_TASK_BYTES = 4, 8 << 20
+"""More tasks, as long as each has this size: then slots wait less for the last ones."""
+
 REDUCE_TASK_BYTES_MAX = 256 << 20
 """Larger tasks are cut further if the partitions allow it, whatever the number of slots. So tasks
 end long before their time limit, and little is lost with each."""
@@ -151,7 +154,9 @@ def check_cut(splits: int, partitions: int) -> None:
 
 def reduce_tasks_max(total_bytes: int, slots: int) -> int:
     """The largest useful number of reduce tasks for this many bytes of map output."""
-    wanted = max(REDUCE_TASKS_PER_SLOT * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
+    long_ones = min(LONG_REDUCE_TASKS_PER_SLOT, total_bytes // (slots * LONG_REDUCE_TASK_BYTES))
+    per_slot = max(REDUCE_TASKS_PER_SLOT, long_ones)
+    wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
     if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:
         return slots  # with a few more, most slots would wait for the last ones

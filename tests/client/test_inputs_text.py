@@ -143,8 +143,26 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     path = write(tmp_path, "a", b"word\n" * 1_000_000)
     files = read_input(path)
     assert len(file_plan(files, 1).splits) == 4
-    assert len(file_plan(files, 2).splits) == 5  # none under 1 MiB
+    assert len(file_plan(files, 64).splits) == 5  # none under 1 MiB
     assert len(file_plan(read_input(write(tmp_path, "b", b"word\n" * 1000)), 64).splits) == 1
+
+
+@pytest.mark.parametrize("numbered", [True, False])
+@pytest.mark.parametrize(
+    ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
+)
+def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
+    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    files = read_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
+    splits = file_plan(files, slots, numbered=numbered).splits
+    assert [split.end - split.start for split in splits] == [500 * share for share in shares]
+
+
+def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    files = read_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
+    sizes = [split.end - split.start for split in file_plan(files, 2).splits]
+    assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])

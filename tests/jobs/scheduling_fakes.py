@@ -129,7 +129,7 @@ def sizes_of(split: int, partitions: int, records: range = range(RECORDS)) -> tu
     """Some empty, none equal to its neighbours."""
 
     def size(partition: int, end: int) -> int:
-        return (split * 7 + partition * 3 + 1) % 4 * MIB * end // RECORDS
+        return (split * 7 + partition * 3 + 1) % 4 * (MIB // 8) * end // RECORDS
 
     return tuple(size(p, records.stop) - size(p, records.start) for p in range(partitions))
 

@@ -65,7 +65,7 @@ def test_few_bytes_are_one_reduce_task_whatever_the_slots():
 
 
 def test_reduce_tasks_are_a_few_for_each_slot():
-    assert reduce_tasks_max(GIB, 4) == 8
+    assert [reduce_tasks_max(mib << 20, 4) for mib in (16, 95, 96, 128, 1024)] == [8, 8, 12, 16, 16]
 
 
 def test_no_slot_waits_for_the_second_task_of_another():
