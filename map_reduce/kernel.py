@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
-VERSION = 11
+VERSION = 12
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -42,11 +42,11 @@ class CompiledTable(Protocol):
         add before all later ones."""
 
     def add_mapped(
-        self, map: Callable[[Any, Any], Any], records: Iterator[tuple[Any, Any]], /
+        self, map: Callable[[Any, Any], Any], keys: Iterator[Any], values: Iterator[Any], /
     ) -> tuple[list[Any], Any, int] | None:
-        """Call ``map`` for each record, and add the pairs in the lists that it returns. None: all
-        were added. Otherwise the caller must go on: with some pairs, then with the last result of
-        ``map`` from this index on, and then with the remaining records."""
+        """Call ``map`` with each key and value, and add the pairs in the lists that it returns.
+        None: all were added. Otherwise the caller must go on: with some pairs, then with the last
+        result of ``map`` from this index on, and then with the remaining records."""
 
     def group(self, pairs: Any, /) -> int | None:
         """Append the values of a list of pairs, of any type, to their keys. Only for a table that

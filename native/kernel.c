@@ -901,7 +901,7 @@ static PyMethodDef functions[] = {
 };
 
 /* To be raised with what these functions take and give; kernel.py has no use for another. */
-#define VERSION 11
+#define VERSION 12
 
 static int
 begin_module(PyObject *made)

@@ -143,7 +143,8 @@ first_of_key(const char *key, int kind)
 
 #define FEW 48
 
-/* Equal ones stay as they are. */
+/* Deal the entries out by the first eight bits that differ, and then sort each heap in the same way: at most eight
+ * deep. Heaps soon fit into the processor's cache. Equal ones stay as they are. */
 static void
 sort_by_first(Entry *entries, Entry *spare, size_t count)
 {
@@ -163,29 +164,28 @@ sort_by_first(Entry *entries, Entry *spare, size_t count)
         any |= entries[at].first;
         all &= entries[at].first;
     }
-    Entry *from = entries, *to = spare;
-    for (int shift = 0; shift < 64; shift += 8) {
-        if (((any ^ all) >> shift & 255) == 0) {
-            continue; /* all are alike there */
-        }
-        size_t places[256] = {0}, place = 0;
-        for (size_t at = 0; at < count; at++) {
-            places[from[at].first >> shift & 255]++;
-        }
-        for (int byte = 0; byte < 256; byte++) {
-            size_t some = places[byte];
-            places[byte] = place;
-            place += some;
-        }
-        for (size_t at = 0; at < count; at++) {
-            to[places[from[at].first >> shift & 255]++] = from[at];
-        }
-        Entry *swapped = from;
-        from = to;
-        to = swapped;
+    if (any == all) {
+        return;
     }
-    if (from != entries) {
-        memcpy(entries, from, count * sizeof(Entry));
+    int differing = 64 - __builtin_clzll(any ^ all), shift = differing > 8 ? differing - 8 : 0;
+    size_t ends[256] = {0}, start = 0;
+    for (size_t at = 0; at < count; at++) {
+        ends[entries[at].first >> shift & 255]++;
+    }
+    for (int digit = 0; digit < 256; digit++) {
+        size_t some = ends[digit];
+        ends[digit] = start;
+        start += some;
+    }
+    for (size_t at = 0; at < count; at++) {
+        spare[ends[entries[at].first >> shift & 255]++] = entries[at];
+    }
+    memcpy(entries, spare, count * sizeof(Entry));
+    start = 0;
+    for (int digit = 0; shift > 0 && digit < 256; start = ends[digit++]) {
+        if (ends[digit] - start > 1) {
+            sort_by_first(entries + start, spare, ends[digit] - start);
+        }
     }
 }
 

@@ -312,7 +312,6 @@ typedef struct {
 } Known;
 
 #define KNOWN_MAX (1 << 16)
-#define MISSES_MAX (1 << 12) /* more than hits: then it is no use to look */
 
 /* What pickle calls its stack: values that are not in a list or tuple yet, and where open ones begin. */
 typedef struct {
@@ -328,7 +327,7 @@ typedef struct {
 static PyObject *
 int_for(Stack *stack, int64_t number)
 {
-    if (stack->misses > MISSES_MAX) {
+    if (stack->misses > (int64_t)stack->last_known) { /* it could be full by now, and is no use */
         return PyLong_FromLongLong(number);
     }
     Known *known = &stack->known[(uint64_t)number & stack->last_known];

@@ -12,7 +12,7 @@ struct Chunk {
 };
 
 #define SLOTS_AT_FIRST 256
-#define SLOTS_MAPPED ((size_t)1 << 16) /* 2 MiB, a huge page */
+#define HUGE_PAGE_BYTES ((size_t)2 << 20)
 #define CHUNK_BYTES ((size_t)1 << 16)
 
 static size_t
@@ -53,33 +53,23 @@ hash_of(const Table *table, const Slot *slot)
 }
 
 /* Free slots. A large table lies on huge pages: its slots are visited in no order, so that with small ones the
- * processor would mostly have to find out first where the page is. */
+ * processor would mostly have to find out first where the page is. They come from malloc, which keeps them for the
+ * next task's table (keep_freed in kernel.c). */
 static Slot *
 new_slots(size_t count)
 {
+    size_t bytes = count * sizeof(Slot);
 #ifdef MADV_HUGEPAGE
-    if (count >= SLOTS_MAPPED) {
-        void *got = mmap(NULL, count * sizeof(Slot), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-        if (got == MAP_FAILED) {
+    if (bytes >= HUGE_PAGE_BYTES) {
+        void *got = aligned_alloc(HUGE_PAGE_BYTES, bytes);
+        if (got == NULL) {
             return NULL;
         }
-        madvise(got, count * sizeof(Slot), MADV_HUGEPAGE);
-        return got;
+        madvise(got, bytes, MADV_HUGEPAGE);
+        return memset(got, 0, bytes);
     }
 #endif
-    return PyMem_RawCalloc(count, sizeof(Slot));
-}
-
-static void
-free_slots(Slot *slots, size_t count)
-{
-#ifdef MADV_HUGEPAGE
-    if (count >= SLOTS_MAPPED) {
-        munmap(slots, count * sizeof(Slot));
-        return;
-    }
-#endif
-    PyMem_RawFree(slots);
+    return calloc(1, bytes);
 }
 
 static int
@@ -100,7 +90,7 @@ grow(Table *table)
             slots[at] = *slot;
         }
     }
-    free_slots(table->slots, table->mask + 1);
+    free(table->slots);
     table->slots = slots;
     hold(&table->held_bytes, table->held_bytes + count / 2 * sizeof(Slot));
     table->mask = mask;
@@ -171,7 +161,9 @@ add_one(Table *table, Staged *pair)
 static void
 forget_order(Table *table)
 {
+    PyMem_RawFree(table->came);
     PyMem_RawFree(table->order);
+    table->came = NULL;
     table->order = NULL;
 }
 
@@ -369,17 +361,22 @@ hold_pairs(Table *table, Held *held, PyObject *pairs, Py_ssize_t *done)
 static PyObject *
 table_add_mapped(Table *table, PyObject *args)
 {
-    PyObject *map, *records, *record, *pairs = NULL;
-    if (!PyArg_ParseTuple(args, "OO", &map, &records) || !PyIter_Check(records)) {
-        return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_TypeError, "records are taken from an iterator");
+    PyObject *map, *keys, *values, *record[2], *pairs = NULL;
+    if (!PyArg_ParseTuple(args, "OOO", &map, &keys, &values) || !PyIter_Check(keys) || !PyIter_Check(values)) {
+        return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_TypeError, "keys and values are taken from iterators");
     }
     Held held = {.count = 0};
     Py_ssize_t calls = 0, done = 0;
     int all = 1;
-    while (all > 0 && (record = PyIter_Next(records)) != NULL) {
+    while (all > 0 && (record[0] = PyIter_Next(keys)) != NULL) {
+        if ((record[1] = PyIter_Next(values)) == NULL) {
+            Py_DECREF(record[0]);
+            break;
+        }
         done = 0;
-        Py_XSETREF(pairs, PyObject_CallObject(map, record));
-        Py_DECREF(record);
+        Py_XSETREF(pairs, PyObject_Vectorcall(map, record, 2, NULL));
+        Py_DECREF(record[0]);
+        Py_DECREF(record[1]);
         all = pairs == NULL || breathe(++calls) < 0 ? -1
               : PyList_CheckExact(pairs)            ? hold_pairs(table, &held, pairs, &done)
                                                     : 0;
@@ -520,23 +517,23 @@ table_deal(Table *table, PyObject *args)
     forget_order(table);
     size_t *ends = PyMem_RawCalloc((size_t)partitions + 1, sizeof(size_t));
     uint32_t *homes = PyMem_RawMalloc((table->used + 1) * sizeof(uint32_t));
-    Slot **came = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
-    Slot **order = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
+    Slot *came = table->came = PyMem_RawMalloc((table->used + 1) * sizeof(Slot));
+    Slot **order = table->order = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
     PyObject *counts = PyList_New(partitions);
     if (ends == NULL || homes == NULL || came == NULL || order == NULL || counts == NULL) {
         PyErr_NoMemory();
         Py_CLEAR(counts);
-        PyMem_RawFree(order);
     }
     else {
         for (size_t at = 0; at <= table->mask; at++) {
-            Slot *slot = &table->slots[at];
-            if (slot->kind) {
-                uint64_t home = partitions == 1 ? 0 : home_of(slot, (uint64_t)prime) % (uint64_t)partitions;
-                came[slot->number] = slot;
-                homes[slot->number] = (uint32_t)home;
-                ends[home + 1]++;
-            }
+            /* Free slots go behind the last one, without a branch: nobody can foretell which are free. */
+            const Slot *slot = &table->slots[at];
+            came[slot->number + (slot->kind == 0) * table->used] = *slot;
+        }
+        for (size_t number = 0; number < table->used; number++) {
+            uint64_t home = partitions == 1 ? 0 : home_of(&came[number], (uint64_t)prime) % (uint64_t)partitions;
+            homes[number] = (uint32_t)home;
+            ends[home + 1]++;
         }
         for (Py_ssize_t at = 0; at < partitions; at++) {
             PyObject *count = PyLong_FromSize_t(ends[at + 1]);
@@ -548,13 +545,11 @@ table_deal(Table *table, PyObject *args)
             ends[at + 1] += ends[at];
         }
         for (size_t number = 0; counts != NULL && number < table->used; number++) {
-            order[ends[homes[number]]++] = came[number];
+            order[ends[homes[number]]++] = &came[number];
         }
-        table->order = order;
     }
     PyMem_RawFree(ends);
     PyMem_RawFree(homes);
-    PyMem_RawFree(came);
     if (counts == NULL) {
         forget_order(table);
     }
@@ -712,13 +707,13 @@ free_chunks(Table *table)
 static int
 begin(Table *table)
 {
-    Slot *slots = PyMem_RawCalloc(SLOTS_AT_FIRST, sizeof(Slot));
+    Slot *slots = new_slots(SLOTS_AT_FIRST);
     if (slots == NULL) {
         PyErr_NoMemory();
         return -1;
     }
     free_chunks(table);
-    free_slots(table->slots, table->mask + 1);
+    free(table->slots);
     table->slots = slots;
     table->mask = SLOTS_AT_FIRST - 1;
     table->used = 0;
@@ -759,7 +754,7 @@ table_dealloc(Table *table)
 {
     PyTypeObject *type = Py_TYPE(table);
     free_chunks(table);
-    free_slots(table->slots, table->mask + 1);
+    free(table->slots);
     hold(&table->held_bytes, 0);
     type->tp_free(table);
     Py_DECREF(type);

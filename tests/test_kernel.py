@@ -600,6 +600,14 @@ def test_equal_ints_of_a_pickle_are_one_object():
 
 
 @only_compiled
+def test_equal_ints_are_one_object_after_many_different_ones():
+    documents = list(range(300, 30_000))
+    (found,) = loops.load_lists(loops.dump_lists(([documents] * 8,)))
+    assert found == [documents] * 8
+    assert all(one is other for one, other in zip(found[0], found[-1], strict=True))
+
+
+@only_compiled
 @given(st.lists(st.one_of(st.text(alphabet="ab\0é\xff", max_size=12), hard_texts), max_size=40))
 def test_pairs_are_sorted_by_latin_text_or_left_alone(keys_):
     sorted_, numbers_ = keys_[:], list(range(len(keys_)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import random
 import sys
 import threading
 from itertools import groupby
@@ -118,6 +119,17 @@ def test_they_are_sorted_as_python_sorts(pairs):
     assert repr(pairs_in(pieces_of(made))) == repr(expected)
     assert repr(pairs_in(pieces_of(made, most=99, most_bytes=20))) == repr(expected)
     assert list(made) == [key for key, _ in expected]
+
+
+@pytest.mark.parametrize("bits", [1, 7, 8, 9, 17, 40, 64])
+@pytest.mark.parametrize("form", [int, str, "{:b}".format])
+def test_thousands_are_sorted_however_many_bits_of_their_keys_differ(bits, form):
+    draw = random.Random(bits)
+    numbers = [draw.getrandbits(draw.randint(1, bits)) - (1 << bits - 1) for _ in range(5_000)]
+    pairs = [(form(number), at) for at, number in enumerate(numbers)]
+    made = held(pairs)
+    made.sort()
+    assert pairs_in(pieces_of(made, most=999)) == sorted(pairs)
 
 
 @given(lists_of_pairs, st.integers(1, 300))

@@ -34,7 +34,7 @@ from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unr
 from map_reduce.folders import copy_file
 from map_reduce.late import Log
 from map_reduce.messages import BULK, BlockRef
-from map_reduce.messages.identifiers import Identifier, Member, digest_of, identifier_of
+from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
 from map_reduce.ring.lookup import Placement
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
@@ -64,7 +64,7 @@ class RingBlocks:
         replicas: how many copies to keep, if the ring has enough members.
         placing: chooses between names of a block.
         alone: whether the store's blocks never leave this machine, and end with this process. Then
-            their digests are not checked.
+            their digests are neither computed nor checked.
         store_s_max: seconds after which storing fails.
     """
 
@@ -108,7 +108,7 @@ class RingBlocks:
             ClusterError: for 20 seconds, no majority of the replica group acknowledged them; the
                 text names the nodes and their answers.
         """
-        ref = BlockRef(name, len(data), digest or digest_of(data))
+        ref = BlockRef(name, len(data), digest or (UNCHECKED if self._alone else digest_of(data)))
         me = self._peers.me if self._alone else None
         self._put(ref, _Memory(data), me, heard, begins=begins)
         return ref

@@ -21,7 +21,13 @@ from map_reduce.folders import cannot_keep, copy_file, remove, sync_path
 from map_reduce.late import Log
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.base import json_decoder
-from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, digest_of, new_digest
+from map_reduce.messages.identifiers import (
+    DIGEST_BYTES,
+    PIECE_BYTES,
+    UNCHECKED,
+    digest_of,
+    new_digest,
+)
 from map_reduce.messages.names import NamesByJob
 from map_reduce.tuples import NamedTuple
 
@@ -626,7 +632,7 @@ class TieredBlockStore:
             whole = self._memory.whole(name)
             if whole is not None:
                 ref, data = whole
-                if ref.digest:
+                if ref.digest not in (b"", UNCHECKED):
                     self._disk.put_piece(ref, 0, data)
                 else:
                     self._disk.adopt_bytes(ref, data)

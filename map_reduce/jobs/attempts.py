@@ -723,6 +723,7 @@ class Attempts:
         done: adds up the work of attempts.
         alone: whether this node keeps all data itself and will always be alone. Then small work is
             done without another thread.
+        digests: whether results need digests; see :class:`~map_reduce.blocks.service.RingBlocks`.
         no_room: why the node accepts no attempts now, or "" if it does.
     """
 
@@ -745,6 +746,7 @@ class Attempts:
         outputs: TaskOutputs | None = None,
         done: WorkDone | None = None,
         alone: bool = False,
+        digests: bool = True,
         no_room: Callable[[], str] = lambda: "",
     ) -> None:
         self._self = me
@@ -760,6 +762,7 @@ class Attempts:
         self._outputs = outputs or TaskOutputs()
         self._done = done or WorkDone()
         self._alone = alone
+        self._digests = digests
         self._fetcher = fetching(self._wanted)
         self._lock = threading.Lock()
         self._services = Services(
@@ -915,6 +918,7 @@ class Attempts:
 
         try:
             gave_back, wrote = partial(self._gave_back, order), partial(self._wrote, order)
+            local = local._replace(digests=self._digests)
             self._pool.submit(Assignment(order, local, ended, gave_back, wrote))
         except Exception as error:  # noqa: BLE001  # as above
             failed = self._not_fetched(order, error)

@@ -36,6 +36,7 @@ __all__ = [
     "PIECE_BYTES",
     "RING_BITS",
     "RING_SIZE",
+    "UNCHECKED",
     "Address",
     "Identifier",
     "Member",
@@ -53,6 +54,9 @@ __all__ = [
 DIGEST_BYTES = 16
 PIECE_BYTES = 1 << 20
 """Block bytes are sent and hashed in pieces of this size."""
+
+UNCHECKED = bytes(DIGEST_BYTES)
+"""In place of the digest of a block that never leaves its script's node, so nobody checks it."""
 
 
 def new_digest() -> blake2b:

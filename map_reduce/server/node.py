@@ -589,6 +589,7 @@ class Node:
             outputs=self.outputs,
             done=self._done,
             alone=self._alone,
+            digests=not alone,
             no_room=(lambda: "") if self._alone else room.refusal,
         )
         self._closers.callback(self._attempts.close)

@@ -132,6 +132,7 @@ from map_reduce.workers.shortcuts import (
     ReadySide,
     SumReduceSide,
     SumSide,
+    TotalsReduceSide,
     adds_up,
     goes_by_pairs,
     is_ready_made,
@@ -708,13 +709,16 @@ class _Attempt:
 
     @contextmanager
     def _reduce_side(self) -> Iterator[ReduceSide]:
-        with closing(writer_for(self._functions.reduce, self._output)) as results:
+        writer = writer_for(self._functions.reduce, self._output, digests=self._local.digests)
+        with closing(writer) as results:
             given = self._functions, self._tracker, self._note, results, self._gauge
             folder = self._output.parent
             if self._guard is not None:
                 yield GuardedReduceSide(*given, folder, self._guard)
             elif reduces_by_adding(unformatted(self._functions.reduce)):
                 yield SumReduceSide(*given, folder)
+            elif reduces_by_adding(self._functions.combine):
+                yield TotalsReduceSide(*given, folder)
             else:
                 yield PairReduceSide(*given, folder)
 

@@ -55,12 +55,14 @@ class LocalInput(NamedTuple):
     """The local files with an attempt's fetched input.
 
     ``functions`` is None if they are inline in the message. ``split`` is the file of a block split,
-    and None for other kinds. ``sources`` are in the order of the work's sources.
+    and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
+    whether anybody will check the digest of the attempt's results.
     """
 
     functions: Path | None = None
     split: Path | None = None
     sources: tuple[LocalSource, ...] = ()
+    digests: bool = True
 
 
 class WorkerPool(Protocol):

@@ -19,6 +19,7 @@ may be in different partitions.
 
 from __future__ import annotations
 
+import functools
 import io
 import os
 import pickle
@@ -41,7 +42,7 @@ from map_reduce.formats import encoded as bytes_of_lines
 from map_reduce.formats import line_of, packer, split_format
 from map_reduce.kernel import compiled
 from map_reduce.late import Late
-from map_reduce.messages.identifiers import new_digest
+from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.work import BlockRef, OutputPart
 from map_reduce.pickling.objects import is_read
 from map_reduce.tuples import NamedTuple
@@ -61,6 +62,9 @@ MAGIC, ADDED = b"MRs1", b"MRs+"
 HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
 HASHES = 1 << 64
+
+LONG_BYTES = 1 << 18
+"""Longer bodies get their checksum from ``isal``, which computes the same ten times faster."""
 
 
 class Header(NamedTuple):
@@ -170,7 +174,17 @@ def decoded(header: Header, body: bytes | memoryview, source: str) -> Segment:
 
 
 def _checksum(fields: tuple[int, ...], body: bytes | memoryview) -> int:
-    return zlib.crc32(body, zlib.crc32(_COVERED.pack(*fields)))
+    crc32 = zlib.crc32 if len(body) < LONG_BYTES else _fastest_crc32()
+    return crc32(body, zlib.crc32(_COVERED.pack(*fields)))
+
+
+@functools.cache
+def _fastest_crc32() -> Callable[[bytes | memoryview, int], int]:
+    try:
+        from isal import isal_zlib  # late: small jobs would not make up for the import
+    except ImportError:  # not available for all machines
+        return zlib.crc32
+    return isal_zlib.crc32
 
 
 # ----------------------------------------------------------------------
@@ -472,12 +486,13 @@ class ResultWriter:
 
     Args:
         path: the file for results of more than ``INLINE_BYTES_MAX``.
+        digests: whether to compute that file's digest.
     """
 
     nothing = dump_lists([], [])
     """The bytes if there are no results."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
         self.values: list[Any] = []
         self.records = 0
@@ -485,7 +500,7 @@ class ResultWriter:
         self._path = path
         self._inline = b""
         self._file: BinaryIO | None = None
-        self._digest = new_digest()
+        self._digest = new_digest() if digests else None
 
     @property
     def is_empty(self) -> bool:
@@ -539,7 +554,8 @@ class ResultWriter:
             self._file = open(self._path, "wb")  # noqa: SIM115  closed by close()
             data, self._inline = self._inline + data, b""
         self._file.write(data)
-        self._digest.update(data)
+        if self._digest is not None:
+            self._digest.update(data)
 
     def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
         return dump_lists(keys, values, apart=1)
@@ -557,7 +573,8 @@ class ResultWriter:
             self.bytes = len(inline)
             return OutputPart(self.records, inline, None)
         self._file.close()
-        return OutputPart(self.records, b"", BlockRef("", self.bytes, self._digest.digest()))
+        digest = UNCHECKED if self._digest is None else self._digest.digest()
+        return OutputPart(self.records, b"", BlockRef("", self.bytes, digest))
 
     def close(self) -> None:
         """Close the file in any case. Harmless after :meth:`finish`."""
@@ -635,8 +652,10 @@ class TextWriter(ResultWriter):
 
     nothing = b""
 
-    def __init__(self, path: Path, form: Form, packing: Packing = "") -> None:
-        super().__init__(path)
+    def __init__(
+        self, path: Path, form: Form, packing: Packing = "", *, digests: bool = True
+    ) -> None:
+        super().__init__(path, digests=digests)
         self._form = form
         self._packing = packing
         self._packer = packer(packing) if packing else None
@@ -714,13 +733,13 @@ class TableWriter(ResultWriter):
         return OutputPart(made.records, b"", ref, "parquet")
 
 
-def writer_for(reduce: Any, path: Path) -> ResultWriter:
+def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
     """The writer for the results of this reduce function."""
     if isinstance(reduce, Formatted) and reduce.form == "parquet":
-        return TableWriter(path)
+        return TableWriter(path, digests=False)  # it computes that of the finished file
     if isinstance(reduce, Formatted):
-        return TextWriter(path, reduce.form, reduce.packing)
-    return ResultWriter(path)
+        return TextWriter(path, reduce.form, reduce.packing, digests=digests)
+    return ResultWriter(path, digests=digests)
 
 
 # ----------------------------------------------------------------------

@@ -24,7 +24,8 @@ does not add.
 If the reducer adds up, the sums of the map tasks are added up as well, without a list and a call
 for each key. The partition must be known to have only ints, or a combiner must have added. A sum
 can replace the values that it was made from. So if a segment has anything else, or memory runs
-short, the ordinary way (:class:`PairReduceSide`) continues from there.
+short, the ordinary way (:class:`PairReduceSide`) continues from there. If only the combiner adds
+up, the sums are added in the same way, and reduce gets each key's total as its only value.
 
 **Ready-made maps run on whole text** (:class:`ReadySide`), without a call for each line. If a job
 only counts what ``map_reduce.maps`` finds in the lines of files, or adds up numbers there, the text
@@ -609,9 +610,9 @@ class SumSide(MapSide):
             self._group(chain.from_iterable(self._results_of(batch)))
             return
         map_ = self._functions.map
-        records = zip(batch.keys, self._rest, strict=False)
+        keys, values = iter(batch.keys), self._rest
         try:
-            left = None if self._table is None else self._table.add_mapped(map_, records)
+            left = None if self._table is None else self._table.add_mapped(map_, keys, values)
             if left is not None:
                 self._put_aside()
                 before, last, at = left
@@ -619,7 +620,7 @@ class SumSide(MapSide):
             if self._table is None:
                 sums, each = self.sums, 1 if self._counts else None
                 add_pairs = compiled.add_pairs
-                for number, record in records:
+                for number, record in zip(keys, values, strict=False):
                     pairs = map_(number, record)
                     if (done := add_pairs(sums, pairs, each)) is not None:
                         self._add(islice(pairs, done, None))
@@ -700,8 +701,7 @@ class SumReduceSide(PairReduceSide):
         while not (carried or self._note is not None):
             following = next(segments, None)
             if following is None:
-                if format_of(self._functions.reduce) is None:
-                    self._take(totals)
+                if self._ends_with(totals, before, self.bytes_in if to is None else to):
                     return
                 break
             held_bytes, segment = following
@@ -713,17 +713,35 @@ class SumReduceSide(PairReduceSide):
                 break
         super()._group(chain(totals.segments(), segments), level, before, to, carried)
 
-    def _take(self, totals: Totals) -> None:
-        """Store the sums as results."""
+    def _ends_with(self, totals: Totals, before: int, to: int) -> bool:
+        """Make results of a whole partition's sums. False if the ordinary way has to do it."""
+        if format_of(self._functions.reduce) is not None:
+            return False
         self.keys += len(totals)
         if totals.table is not None and len(totals) >= PICKLED_MIN:
             self.results.add_pickled(totals.table.results())
-            return
+            return True
         sums = totals.as_dict()
         keys = sorted_keys(sums) if self._functions.sorts else sums
         self.results.keys.extend(keys)
         self.results.values.extend(map(sums.__getitem__, keys))
         self.results.settle()
+        return True
+
+
+class TotalsReduceSide(SumReduceSide):
+    """A SumReduceSide for jobs in which only the combiner adds up: reduce gets each key's sum."""
+
+    def _ends_with(self, totals: Totals, before: int, to: int) -> bool:
+        if self._functions.sorts:
+            return False
+        total, done = len(totals), 0
+        for _, segment in totals.segments():
+            keys, _, sums = segment.lists
+            bounds = (before + (to - before) * at // total for at in (done, done + len(keys)))
+            self._reduce_all(keys, [[one] for one in sums], *bounds)
+            done += len(keys)
+        return True
 
 
 # ------------------------------------------------------------------ ready-made maps

@@ -6,8 +6,8 @@ import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore
-from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
+from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore, TieredBlockStore
+from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
     GetPiece,
@@ -20,7 +20,7 @@ from map_reduce.messages import (
     PutPiece,
     Request,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, Address, Member, digest_of
+from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, Address, Member, digest_of
 from map_reduce.transport.peers import Peers
 
 MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 8))
@@ -209,6 +209,23 @@ def test_a_node_that_stays_alone_checks_no_digest(monkeypatch, tmp_path):
     peers = Peers(MemoryTransport(MemoryNetwork()), timeout_s=1, me=MEMBERS[0])
     blocks = RingBlocks(peers, lambda target: MEMBERS[:1], replicas=5, store=store, alone=True)
     ref = blocks.put("job/x", b"hello")
-    assert ref.digest == digest_of(b"hello")
+    assert ref.digest == UNCHECKED
     assert blocks.get(ref) == b"hello"
     assert blocks.fetch(ref, tmp_path / "fetched").read_bytes() == b"hello"
+
+
+def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_path):
+    store = TieredBlockStore(
+        DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
+    )
+    store.adopt_bytes(BlockRef("job/x", 5, UNCHECKED), b"hello")
+    assert store.bytes_of("job/x") == b"hello"
+    assert store.path_of("job/x").read_bytes() == b"hello"
+
+
+def test_such_a_block_is_refused_if_another_node_sends_it(tmp_path):
+    store = TieredBlockStore(
+        DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
+    )
+    with pytest.raises(BlockCorruptError):
+        store.put_piece(BlockRef("job/x", 5, UNCHECKED), 0, b"hello")

@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ReduceError
 from map_reduce.messages import WholeWork
-from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.workers import segments
-from map_reduce.workers.functions import LoadedFunctions
+from map_reduce.workers.functions import LoadedFunctions, prepared
+from map_reduce.workers.port import LocalInput
 from map_reduce.workers.segments import (
     INLINE_BYTES_MAX,
     PART_RECORDS_MAX,
@@ -105,3 +106,19 @@ def test_an_attempt_with_many_results_writes_them_to_a_file():
         assert path.stat().st_size > INLINE_BYTES_MAX
         assert results_of(outcome, path) == [(n, "v" * 1000) for n in range(2000)]
         assert [file.name for file in here.iterdir()] == ["out"]
+
+
+@pytest.mark.parametrize("save_as", ["", "text"])
+@pytest.mark.parametrize("digests", [True, False])
+def test_results_have_a_digest_if_somebody_will_check_it(tmp_path, digests, save_as):
+    functions = prepared(lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as)
+    work = WholeWork(items_split([str(number) * 9_000 for number in range(10)]))
+    outcome, path = attempt(work, functions, tmp_path / "out", LocalInput(digests=digests))
+    assert outcome.part.ref.digest == (digest_of(path.read_bytes()) if digests else UNCHECKED)
+
+
+def test_long_segments_have_the_checksum_of_zlib_whichever_library_computes_it(monkeypatch):
+    body = bytes(range(251)) * (segments.LONG_BYTES // 200)
+    quickly = segments.with_header(1, 2, 3, 4, body)
+    monkeypatch.setattr(segments, "LONG_BYTES", 2 * len(body))
+    assert segments.with_header(1, 2, 3, 4, body) == quickly

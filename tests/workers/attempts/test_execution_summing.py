@@ -364,6 +364,23 @@ def test_other_values_are_reduced_the_ordinary_way_from_there_on(odd, expected):
     assert dict(got) == {"a": 1, "b": expected, "c": 7}
 
 
+def values_and_total(key, values):
+    return len(values), sum(values)
+
+
+def test_reduce_gets_one_sum_if_only_the_combiner_adds():
+    splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
+    got = run_job(splits, identity, values_and_total, recognised(total), 2)
+    assert got == {"a": (1, 10), "b": (1, 6), "c": (1, 5)}
+
+
+@pytest.mark.parametrize("odd", [0.5, 1 << 70, Fraction(1, 3)])
+def test_it_gets_all_sums_if_one_is_no_small_int(odd):
+    splits = [[[("a", 1), ("b", 2)]], [[("a", 3)]], [[("a", odd), ("c", 5)]], [[("a", 6)]]]
+    got = run_job(splits, identity, values_and_total, recognised(total), 1)
+    assert {key: added for key, (_, added) in got.items()} == {"a": 4 + odd + 6, "b": 2, "c": 5}
+
+
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("after", range(4))
 def test_sums_continue_the_ordinary_way_if_memory_is_short(after, sorts):
