@@ -177,6 +177,15 @@ class Cut(NamedTuple):
     input_bytes: int
 
 
+def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
+    """Whether it is known before the cut that an input has work for several slots."""
+    if isinstance(source, FileInput):
+        return source.size_bytes > text_files.SPLIT_BYTES_MIN
+    if isinstance(source, ItemInput):
+        return (source.length or 0) > FEW_CHUNKS * items_per_chunk
+    return isinstance(source, RingInput) and len(source.splits) > 1
+
+
 class Cutter:
     """Cuts inputs for one job.
 
@@ -290,8 +299,6 @@ class Cutter:
         return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
 
     def _cut_files(self, files: FileInput) -> Cut:
-        if files.size_bytes > text_files.SPLIT_BYTES_MIN:
-            self._access.expect_work()
         plan = text_files.file_plan(files, self._slots, numbered=self._numbered)
         members = self._access.patiently(self._access.members)
         if all(self._sees(member, plan.stamps) for member in members):

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from map_reduce._version import PYTHON
-from map_reduce.client.cutting import SENT_BYTES_MAX, Cut, Cutter
+from map_reduce.client.cutting import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
 from map_reduce.client.handle import JobSource, error_of
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput
 from map_reduce.client.shipping import pickle_functions
@@ -216,6 +216,8 @@ def submit(
         ClusterError: the cluster does not answer, or did not take the job.
     """
     access.check_usable()
+    if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
+        access.expect_work()  # workers start while the functions are pickled
     submission = access.patiently(lambda: _Submission(access, job, slots, loads or {}))
     with submission.undone_on_failure():
         return submission.submit(sources)

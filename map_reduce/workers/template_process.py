@@ -121,6 +121,10 @@ IDLE_MS = 5
 
 REHEARSALS = 8
 
+REHEARSE_AFTER = 16
+"""After so many workers have ended. Rehearsals take the time that about five later workers save,
+and most scripts have only a few jobs."""
+
 FORK_PAUSE_S = 0.5
 """While memory is short, workers are started at this interval: one after another, but all before
 their pool gives them up."""
@@ -198,7 +202,7 @@ class TemplateProcess:
         greediest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
         self._warden = Warden(MemoryRoom(), greediest=greediest)
         self._forked_s = 0.0
-        self._has_reaped = False
+        self._reaped = 0
         self._has_rehearsed = False
         self._by_handle: dict[int, _Worker] = {}  # until their slots close the handles
         self._poller = select.poll()
@@ -220,7 +224,7 @@ class TemplateProcess:
             self._poller.modify(self._requests, select.POLLIN if self._may_fork() else 0)
             ready = {number for number, _ in self._poller.poll(self._wait_ms())}
             self._warden.look(self._living)
-            if not ready and self._has_reaped and not self._has_rehearsed:
+            if not ready and self._should_rehearse():
                 self._rehearse()
             if self._hear in ready:
                 os.read(self._hear, 1 << 12)
@@ -231,7 +235,7 @@ class TemplateProcess:
                 return
 
     def _wait_ms(self) -> float | None:
-        waits: list[float] = [IDLE_MS] if self._has_reaped and not self._has_rehearsed else []
+        waits: list[float] = [IDLE_MS] if self._should_rehearse() else []
         if self._living and (wait_s := self._warden.wait_s) is not None:
             waits.append(1000 * wait_s)
         return min(waits, default=None)
@@ -242,10 +246,12 @@ class TemplateProcess:
             return True
         return time.monotonic() - self._forked_s > FORK_PAUSE_S
 
+    def _should_rehearse(self) -> bool:
+        return self._reaped >= REHEARSE_AFTER and not self._has_rehearsed
+
     def _rehearse(self) -> None:
         """Run rehearsals here, so that later workers start with what the interpreter learns from
-        them; and import what only some jobs need. Only after a worker has ended: a script may run a
-        single job."""
+        them; and import what only some jobs need."""
         importlib.import_module("map_reduce.workers.raised")
         for _ in range(REHEARSALS):
             rehearse()
@@ -321,7 +327,7 @@ class TemplateProcess:
         for worker in [*self._living]:
             if worker.reap():
                 self._living.discard(worker)
-                self._has_reaped = True
+                self._reaped += 1
 
 
 def _hears_nothing(handle: socket.socket) -> bool:
