@@ -4,7 +4,7 @@ python examples/k_means.py
 python examples/k_means.py --file points.txt --clusters 5
 
 A line of the file is a point: whole numbers, as many as there are dimensions. The points are stored
-once, as a dataset, which every round reads; the workers keep what they have read of it.
+once, as a dataset, which every round reads.
 """
 
 from __future__ import annotations

@@ -180,8 +180,7 @@ class ServerInterface:
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.
 
-        Jobs read it as they would read the data itself. Worker processes keep up to 32 MiB of it in
-        memory if it consists of numbers, texts and tuples of these.
+        Jobs read it as they would read the data itself.
 
         Args:
             data: as for :meth:`startup`, but no job or dataset. Files are stored uncompressed.
