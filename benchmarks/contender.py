@@ -100,20 +100,15 @@ def files_in(path: str) -> Path | list[Path]:
 
 
 def page_rank(server: ServerInterface, path: str) -> dict[str, int]:
-    """Compute page ranks. The links are stored once; each step sends the ranks with its map
+    """Compute page ranks. Each step reads the file of links, and sends the ranks with its map
     function."""
-    with open(path) as lines:
-        links = {node: tuple(outs) for node, outs in map(workloads.w5_parse, lines)}
-    ranks = dict.fromkeys(links, workloads.W5_ONE)
-    with phase("submit"):
-        stored = server.dataset(links)
-    with stored:
-        for _ in range(workloads.W5_ITERATIONS):
-            with phase("submit"):
-                job = server.startup(stored, ranked(ranks), workloads.w5_reduce, combine=added)
-            follow(job)
-            with phase("results"):
-                ranks = job.result()
+    ranks: dict[str, int] = {}
+    for _ in range(workloads.W5_ITERATIONS):
+        with phase("submit"):
+            job = server.startup(Path(path), ranked(ranks), workloads.w5_reduce, combine=added)
+        follow(job)
+        with phase("results"):
+            ranks = job.result()
     return ranks
 
 
@@ -122,9 +117,15 @@ def added(node: str, shares: list[int]) -> int:
     return sum(shares)
 
 
-def ranked(ranks: dict[str, int]) -> Callable[[str, tuple[str, ...]], list[tuple[str, int]]]:
-    share: Callable[[str, Any], list[tuple[str, int]]] = workloads.w5_map
-    return lambda node, outs: share(node, (ranks[node], outs))
+def ranked(ranks: dict[str, int]) -> Callable[[int, str], Any]:
+    """Return the map function of a step. Before the first one, all nodes have the same rank."""
+    parse, share, first = workloads.w5_parse, workloads.w5_map, workloads.W5_ONE
+
+    def shares(number: int, line: str) -> Any:
+        node, outs = parse(line)
+        return share(node, (ranks.get(node, first), outs))
+
+    return shares
 
 
 def close(server: ServerInterface) -> None:
