@@ -506,7 +506,8 @@ put_key(char *at, const Slot *slot)
     char room[16];
     const char *text = characters_of(slot, room);
     size_t bytes = bytes_of(slot->kind);
-    if (width_of(slot->kind) == 1 && is_ascii(text, (Py_ssize_t)bytes)) {
+    int ascii = bytes <= 16 ? ((slot->a | slot->b) & 0x8080808080808080u) == 0 : is_ascii(text, (Py_ssize_t)bytes);
+    if (width_of(slot->kind) == 1 && ascii) {
         return put_text(at, text, bytes);
     }
     PyObject *key = str_of(slot);
@@ -602,7 +603,8 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     }
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + AHEAD < count ? at + AHEAD : at]);
+        const Slot *later = slots[at + AHEAD < count ? at + AHEAD : at];
+        __builtin_prefetch(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
         to = put_key(to, slots[at]);
         if (to == NULL) {
             Py_DECREF(made);

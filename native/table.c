@@ -52,31 +52,43 @@ hash_of(const Table *table, const Slot *slot)
                                      : hash_of_short(table->seeds, slot->a, slot->b, slot->kind);
 }
 
-/* Free slots. A large table lies on huge pages: its slots are visited in no order, so that with small ones the
- * processor would mostly have to find out first where the page is. They come from malloc, which keeps them for the
- * next task's table (keep_freed in kernel.c). */
+/* Free slots, each within one line of the processor's cache; ``memory`` is what to free. malloc keeps it for the next
+ * task's table (keep_freed in kernel.c). A large table lies on huge pages: its slots are visited in no order, so that
+ * with small ones the processor would mostly have to find out first where the page is. */
 static Slot *
-new_slots(size_t count)
+new_slots(size_t count, void **memory)
 {
-    size_t bytes = count * sizeof(Slot);
+    size_t bytes = count * sizeof(Slot), unit = bytes < HUGE_PAGE_BYTES ? sizeof(Slot) : HUGE_PAGE_BYTES;
+    char *got = *memory = PyMem_RawMalloc(bytes + unit); /* glibc's aligned_alloc may never use it again */
+    if (got == NULL) {
+        return NULL;
+    }
+    got += -(uintptr_t)got % unit;
 #ifdef MADV_HUGEPAGE
-    if (bytes >= HUGE_PAGE_BYTES) {
-        void *got = aligned_alloc(HUGE_PAGE_BYTES, bytes);
-        if (got == NULL) {
-            return NULL;
-        }
+    if (unit == HUGE_PAGE_BYTES) {
         madvise(got, bytes, MADV_HUGEPAGE);
-        return memset(got, 0, bytes);
     }
 #endif
-    return calloc(1, bytes);
+    return memset(got, 0, bytes);
+}
+
+/* Replace the table's slots. */
+static void
+set_slots(Table *table, Slot *slots, void *memory, size_t count)
+{
+    PyMem_RawFree(table->memory);
+    table->memory = memory;
+    table->slots = slots;
+    table->mask = count - 1;
+    table->used_max = used_max_of(count);
 }
 
 static int
 grow(Table *table)
 {
     size_t count = 2 * (table->mask + 1), mask = count - 1;
-    Slot *slots = new_slots(count);
+    void *memory;
+    Slot *slots = new_slots(count, &memory);
     if (slots == NULL) {
         return -1;
     }
@@ -90,11 +102,8 @@ grow(Table *table)
             slots[at] = *slot;
         }
     }
-    free(table->slots);
-    table->slots = slots;
+    set_slots(table, slots, memory, count);
     hold(&table->held_bytes, table->held_bytes + count / 2 * sizeof(Slot));
-    table->mask = mask;
-    table->used_max = used_max_of(count);
     return 0;
 }
 
@@ -707,17 +716,15 @@ free_chunks(Table *table)
 static int
 begin(Table *table)
 {
-    Slot *slots = new_slots(SLOTS_AT_FIRST);
+    void *memory;
+    Slot *slots = new_slots(SLOTS_AT_FIRST, &memory);
     if (slots == NULL) {
         PyErr_NoMemory();
         return -1;
     }
     free_chunks(table);
-    free(table->slots);
-    table->slots = slots;
-    table->mask = SLOTS_AT_FIRST - 1;
+    set_slots(table, slots, memory, SLOTS_AT_FIRST);
     table->used = 0;
-    table->used_max = used_max_of(SLOTS_AT_FIRST);
     hold(&table->held_bytes, SLOTS_AT_FIRST * sizeof(Slot));
     return 0;
 }
@@ -754,7 +761,7 @@ table_dealloc(Table *table)
 {
     PyTypeObject *type = Py_TYPE(table);
     free_chunks(table);
-    free(table->slots);
+    PyMem_RawFree(table->memory);
     hold(&table->held_bytes, 0);
     type->tp_free(table);
     Py_DECREF(type);

@@ -61,6 +61,7 @@ typedef struct Chunk Chunk;
 typedef struct {
     PyObject_HEAD
     Slot *slots;
+    void *memory;         /* in which they lie */
     size_t mask;          /* slots, less one */
     size_t used, used_max;
     size_t held_bytes;    /* by slots and chunks */

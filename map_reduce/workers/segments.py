@@ -63,7 +63,7 @@ HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
 HASHES = 1 << 64
 
-LONG_BYTES = 1 << 18
+LONG_BYTES = 1 << 16
 """Longer bodies get their checksum from ``isal``, which computes the same ten times faster."""
 
 
