@@ -1,4 +1,4 @@
-"""Tables, sets and queues that check that a lock is held when they are touched."""
+"""Tables, sets, queues and methods that check that a lock is held when they are used."""
 
 from __future__ import annotations
 
@@ -41,3 +41,19 @@ def guard(owner: Any, lock: Any, *names: str) -> None:
         made = GUARDED[type(plain)](plain)
         made.lock = lock
         setattr(owner, name, made)
+
+
+def guard_calls(owner: Any, lock: Any, *names: str) -> None:
+    """From now on, these methods of the owner are called with the lock held."""
+
+    def checked(name: str) -> Any:
+        plain = getattr(owner, name)
+
+        def call(*given: Any, **settings: Any) -> Any:
+            assert lock.locked(), f"{name} without the lock"
+            return plain(*given, **settings)
+
+        return call
+
+    for name in names:
+        setattr(owner, name, checked(name))

@@ -1,0 +1,90 @@
+"""Locks of the block stores that the tests of their contract do not reach."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+from guards import guard_calls
+
+from map_reduce.blocks.store import (
+    DiskBlockStore,
+    DiskEndedJobs,
+    MemoryBlockStore,
+    TieredBlockStore,
+)
+from map_reduce.messages import BlockRef, EndedJob
+from map_reduce.messages.identifiers import PIECE_BYTES, digest_of
+
+
+def block(name: str, data: bytes) -> BlockRef:
+    return BlockRef(name, len(data), digest_of(data))
+
+
+def test_bytes_in_memory_are_counted_and_read_with_the_lock_held():
+    class Checked(MemoryBlockStore):
+        def __getattribute__(self, name):
+            if name in ("_whole", "_whole_bytes", "_partial_bytes"):
+                assert self._lock.locked(), f"{name} without the lock"
+            return super().__getattribute__(name)
+
+    store = Checked()
+    store.adopt_bytes(block("job/a", b"hello"), b"hello")
+    assert store.bytes_of("job/a") == b"hello"
+    assert store.read("job/a", 1, 2) == (b"el", 5)
+    assert (store.usage(), store.held_bytes) == ((1, 5), 5)
+
+
+def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
+    store = DiskBlockStore(tmp_path / "blocks", temporary=True)
+    guard_calls(store, store._lock, "_reserve")
+    data = bytes(PIECE_BYTES + 1)
+    store.adopt_bytes(block("job/a", data), data)
+    assert store.usage() == (1, len(data))
+
+
+def test_so_is_space_for_a_file_from_another_file_system(tmp_path, monkeypatch):
+    store = DiskBlockStore(tmp_path / "blocks", temporary=True)
+    guard_calls(store, store._lock, "_reserve")
+    far, rename = tmp_path / "far", Path.rename
+    far.write_bytes(b"hello")
+
+    def only_nearby(path, target):
+        if path == far:
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        return rename(path, target)
+
+    monkeypatch.setattr(Path, "rename", only_nearby)
+    store.adopt_file(block("job/a", b"hello"), far)
+    assert store.read("job/a", 0, 9) == (b"hello", 5)
+    assert not far.exists()
+
+
+OPERATIONS = {
+    "put_piece": (block("job/b", b"new"), 0, b"new"),
+    "adopt_bytes": (block("job/b", b"new"), b"new"),
+    "path_of": ("job/a",),
+    "delete_prefix": ("job/",),
+    "discard": ("job/a",),
+    "refs": (),
+    "ref_of": ("job/a",),
+}
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_no_block_moves_to_disk_while_another_operation_looks_at_both_tiers(tmp_path, name):
+    store = TieredBlockStore(DiskBlockStore(tmp_path / "b", temporary=True), memory_bytes_max=99)
+    store.adopt_bytes(block("job/a", b"hello"), b"hello")
+    guard_calls(store._memory, store._demotion, *OPERATIONS.keys() - {"path_of"}, "whole")
+    getattr(store, name)(*OPERATIONS[name])
+    left = {"put_piece": 2, "adopt_bytes": 2, "delete_prefix": 0, "discard": 0}.get(name, 1)
+    assert len(store.refs()) == left
+
+
+def test_ended_jobs_are_written_one_at_a_time(tmp_path, monkeypatch):
+    ended, held = DiskEndedJobs(tmp_path), []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: held.append(ended._lock.locked()))
+    ended.add(EndedJob("job", True))
+    assert held == [True]
