@@ -408,7 +408,7 @@ _ARCHIVES: dict[str, Callable[[Any, str], Iterator[tuple[str, Any]]]] = {"zip": 
 
 STANDARD_INPUT = "/dev/stdin"
 
-PIECE_BYTES = 1 << 18
+PIECE_BYTES = 1 << 17
 """How much to read at a time: little enough to stay in a processor's cache until it is mapped."""
 
 SIP_BYTES = 256
