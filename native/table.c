@@ -170,9 +170,7 @@ add_one(Table *table, Staged *pair)
 static void
 forget_order(Table *table)
 {
-    PyMem_RawFree(table->came);
     PyMem_RawFree(table->order);
-    table->came = NULL;
     table->order = NULL;
 }
 
@@ -526,23 +524,23 @@ table_deal(Table *table, PyObject *args)
     forget_order(table);
     size_t *ends = PyMem_RawCalloc((size_t)partitions + 1, sizeof(size_t));
     uint32_t *homes = PyMem_RawMalloc((table->used + 1) * sizeof(uint32_t));
-    Slot *came = table->came = PyMem_RawMalloc((table->used + 1) * sizeof(Slot));
-    Slot **order = table->order = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
+    Slot **came = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
+    Slot **order = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
     PyObject *counts = PyList_New(partitions);
     if (ends == NULL || homes == NULL || came == NULL || order == NULL || counts == NULL) {
         PyErr_NoMemory();
         Py_CLEAR(counts);
+        PyMem_RawFree(order);
     }
     else {
         for (size_t at = 0; at <= table->mask; at++) {
-            /* Free slots go behind the last one, without a branch: nobody can foretell which are free. */
-            const Slot *slot = &table->slots[at];
-            came[slot->number + (slot->kind == 0) * table->used] = *slot;
-        }
-        for (size_t number = 0; number < table->used; number++) {
-            uint64_t home = partitions == 1 ? 0 : home_of(&came[number], (uint64_t)prime) % (uint64_t)partitions;
-            homes[number] = (uint32_t)home;
-            ends[home + 1]++;
+            Slot *slot = &table->slots[at];
+            if (slot->kind) {
+                uint64_t home = partitions == 1 ? 0 : home_of(slot, (uint64_t)prime) % (uint64_t)partitions;
+                came[slot->number] = slot;
+                homes[slot->number] = (uint32_t)home;
+                ends[home + 1]++;
+            }
         }
         for (Py_ssize_t at = 0; at < partitions; at++) {
             PyObject *count = PyLong_FromSize_t(ends[at + 1]);
@@ -554,11 +552,13 @@ table_deal(Table *table, PyObject *args)
             ends[at + 1] += ends[at];
         }
         for (size_t number = 0; counts != NULL && number < table->used; number++) {
-            order[ends[homes[number]]++] = &came[number];
+            order[ends[homes[number]]++] = came[number];
         }
+        table->order = order;
     }
     PyMem_RawFree(ends);
     PyMem_RawFree(homes);
+    PyMem_RawFree(came);
     if (counts == NULL) {
         forget_order(table);
     }

@@ -70,8 +70,7 @@ typedef struct {
     int counts;           /* each pair counts 1, whatever its value */
     int staged;
     Staged group[GROUP];
-    Slot *came;           /* copies of the used slots, side by side as their keys came */
-    Slot **order;         /* of these, as deal() put them; NULL: the table has changed since */
+    Slot **order;         /* the keys as deal() put them; NULL: they have changed since */
     Log log;              /* of group() */
 } Table;
 

@@ -108,6 +108,11 @@ def unwatched(name: str) -> None:
     """Do nothing: the default callback of a store."""
 
 
+def _is_checked(ref: BlockRef) -> bool:
+    """Whether a stored block has a digest to compare its bytes with."""
+    return ref.digest not in (b"", UNCHECKED)
+
+
 class _Refs:
     """The whole blocks of a store, by name."""
 
@@ -215,7 +220,7 @@ class MemoryBlockStore(_Refs):
     def verify(self, name: str) -> BlockRef | None:
         with self._lock:
             whole, ref = self._whole.get(name), self._refs.get(name)
-        if whole is None or ref is None or not ref.digest or digest_of(whole) == ref.digest:
+        if whole is None or ref is None or not _is_checked(ref) or digest_of(whole) == ref.digest:
             return None
         log.error("block %s in memory does not match its checksum and was deleted", name)
         with self._lock:
@@ -461,7 +466,7 @@ class DiskBlockStore(_Refs):
     def verify(self, name: str) -> BlockRef | None:
         with self._lock:
             ref = self._refs.get(name)
-        if ref is None or not ref.digest:
+        if ref is None or not _is_checked(ref):
             return None
         try:
             if digest_of_file(self._path(ref)) == ref.digest:
@@ -632,7 +637,7 @@ class TieredBlockStore:
             whole = self._memory.whole(name)
             if whole is not None:
                 ref, data = whole
-                if ref.digest not in (b"", UNCHECKED):
+                if _is_checked(ref):
                     self._disk.put_piece(ref, 0, data)
                 else:
                     self._disk.adopt_bytes(ref, data)

@@ -6,8 +6,8 @@ other nodes answer at once.
 
 Results are read part by part, so that only one part is in memory. A reduce task returns a series of
 pickled ([keys], [values]) pairs (see ``workers/segments.py``): inline in the job's status if it is
-small, otherwise in a block. A block is first fetched into a file and checked against its digest, so
-the results are undamaged.
+small, otherwise in a block. A block is first fetched into a file and, unless it is from a node in
+this process, checked against its digest.
 """
 
 from __future__ import annotations

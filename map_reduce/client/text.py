@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 log = Log(__name__)
 
 SPLITS_PER_SLOT = 4
-"""Splits for each slot, if the two limits below allow it."""
+"""Splits of the usual size for each slot, if the two limits below allow that size."""
 
 SPLIT_BYTES_MIN = 1 << 20
 SPLIT_BYTES_MAX = 64 << 20

@@ -154,8 +154,8 @@ def check_cut(splits: int, partitions: int) -> None:
 
 def reduce_tasks_max(total_bytes: int, slots: int) -> int:
     """The largest useful number of reduce tasks for this many bytes of map output."""
-    long_ones = min(LONG_REDUCE_TASKS_PER_SLOT, total_bytes // (slots * LONG_REDUCE_TASK_BYTES))
-    per_slot = max(REDUCE_TASKS_PER_SLOT, long_ones)
+    long_ones = total_bytes // LONG_REDUCE_TASK_BYTES // max(1, slots)
+    per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_ones, LONG_REDUCE_TASKS_PER_SLOT))
     wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
     if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:

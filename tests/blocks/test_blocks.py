@@ -219,8 +219,10 @@ def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_pat
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )
     store.adopt_bytes(BlockRef("job/x", 5, UNCHECKED), b"hello")
+    assert store.verify("job/x") is None
     assert store.bytes_of("job/x") == b"hello"
     assert store.path_of("job/x").read_bytes() == b"hello"
+    assert store.verify("job/x") is None
 
 
 def test_such_a_block_is_refused_if_another_node_sends_it(tmp_path):

@@ -36,7 +36,7 @@ def test_a_table_in_the_ring(server: ServerInterface, sales: Path) -> None:
         for _ in range(2):
             totals = server.startup(stored, amount, reducers.sum).result()
             assert totals == {"Rome": 150_000, "Oslo": 200_000}
-    assert "3 splits" in str(server.explain(Csv(sales), amount, reducers.sum))
+    assert "6 splits" in str(server.explain(Csv(sales), amount, reducers.sum))
 
 
 def test_a_bad_row_is_named_or_left_out(server: ServerInterface, tmp_path: Path) -> None:

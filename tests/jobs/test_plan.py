@@ -68,6 +68,10 @@ def test_reduce_tasks_are_a_few_for_each_slot():
     assert [reduce_tasks_max(mib << 20, 4) for mib in (16, 95, 96, 128, 1024)] == [8, 8, 12, 16, 16]
 
 
+def test_the_reduce_can_be_planned_while_no_node_has_a_slot():
+    assert reduce_tasks_max(GIB, 0) == GIB // REDUCE_TASK_BYTES_MAX
+
+
 def test_no_slot_waits_for_the_second_task_of_another():
     counts = [reduce_tasks_max(tasks * REDUCE_TASK_BYTES_MIN, 4) for tasks in range(1, 10)]
     assert counts == [1, 2, 3, 4, 4, 4, 4, 8, 8]
