@@ -20,15 +20,14 @@
 
 /* ------------------------------------------------------------------ text */
 
-/* A plain loop, which compilers make vector instructions of; the sum of a few thousand bytes is small
- * enough for narrow lanes. */
+/* A plain loop, which compilers make vector instructions of; the sum of 240 bytes fits into lanes of one byte. */
 static Py_ssize_t
 line_ends(const char *data, Py_ssize_t length)
 {
     Py_ssize_t total = 0;
     while (length > 0) {
-        Py_ssize_t some = length < 4080 ? length : 4080;
-        unsigned int found = 0;
+        Py_ssize_t some = length < 240 ? length : 240;
+        unsigned char found = 0;
         for (Py_ssize_t at = 0; at < some; at++) {
             found += data[at] == '\n';
         }

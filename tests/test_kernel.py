@@ -120,6 +120,10 @@ def test_line_ends(data, start, length, pad):
         assert found == kernel.python_count_line_ends(given_, start, end)
 
 
+def test_a_text_of_nothing_but_line_ends_is_counted():
+    assert kernel.count_line_ends(b"\n" * 70_000, 1, 70_000) == 69_999
+
+
 @only_compiled
 @pytest.mark.parametrize("bounds", [(-1, 2), (2, 1), (0, 4), (4, 4)])
 def test_line_ends_are_counted_within_the_data_alone(bounds):

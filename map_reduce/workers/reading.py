@@ -145,7 +145,7 @@ def key_of(split: Split, batch: Batch, at: int) -> Any:
 
     If map does not use it, it may not have got this one (:func:`lines_before`).
     """
-    key, before = batch.keys[at], None if _is_numbered(split) else lines_before(split)
+    key, before = batch.keys[at], None if is_numbered(split) else lines_before(split)
     return key if before is None else key + before
 
 
@@ -157,14 +157,15 @@ def name_of(split: Split, batch: Batch, at: int, *, at_once: bool = False) -> st
             return path
         if type(batch.values[at]) is Unread:
             return f"{path}, from {batch.unit} {key} on" if key else path
-        if at_once or _is_numbered(split) or lines_before(split) is None:
+        if at_once or is_numbered(split) or lines_before(split) is None:
             return f"{batch.unit} {key} of {_place(split, path)}"
         return f"{batch.unit} {key_of(split, batch, at)} of {path}"
     keyed = isinstance(split, PartItems) or getattr(split, "keyed", False)
     return f"key {shown(key)}" if keyed else f"item {key}"
 
 
-def _is_numbered(split: Split) -> bool:
+def is_numbered(split: Split) -> bool:
+    """Whether the split's records have their true numbers. If not, map does not use them."""
     return not isinstance(split, FileText) or split.is_numbered
 
 

@@ -78,7 +78,7 @@ from map_reduce.workers.partitions import (
     grouped,
     sorted_keys,
 )
-from map_reduce.workers.reading import Batch, Lump, users_own
+from map_reduce.workers.reading import Batch, Lump, is_numbered, users_own
 from map_reduce.workers.segments import Header, Segment, format_of, unformatted
 from map_reduce.workers.spilling import (
     KEYS_AT_A_TIME,
@@ -610,7 +610,8 @@ class SumSide(MapSide):
             self._group(chain.from_iterable(self._results_of(batch)))
             return
         map_ = self._functions.map
-        keys, values = iter(batch.keys), self._rest
+        # Making a number for each line would take a fifteenth of the time of a search.
+        keys, values = iter(batch.keys) if is_numbered(self._split) else repeat(0), self._rest
         try:
             left = None if self._table is None else self._table.add_mapped(map_, keys, values)
             if left is not None:
