@@ -339,7 +339,7 @@ def _explained(
         ratio = parts.count / partitions
         parts = Sizes(partitions, parts.total, parts.median * ratio, parts.largest)
     one_task = splits.count <= 1
-    reduces = 0 if one_task else reduce_tasks_max(shuffled, max(1, figures.slots))
+    reduces = 0 if one_task else reduce_tasks_max(shuffled, max(1, figures.slots), splits.count)
     explanation = Explanation(
         kind=kind,
         sample=sample,

@@ -127,8 +127,11 @@ REDUCE_TASKS_PER_SLOT = 2
 REDUCE_TASK_BYTES_MIN = 1 << 20
 """Smaller tasks are not worthwhile."""
 
-LONG_REDUCE_TASKS_PER_SLOT, LONG_REDUCE_TASK_BYTES = 4, 8 << 20
-"""More tasks, as long as each has this size: then slots wait less for the last ones."""
+LONG_REDUCE_TASKS_PER_SLOT = 4
+"""More tasks, if each is still long: then slots wait less for the last ones."""
+
+LONG_REDUCE_TASK_BYTES, LONG_BYTES_PER_MAP = 8 << 20, 256 << 10
+"""A long task's size in all, and from each map output: each of these costs the master time."""
 
 REDUCE_TASK_BYTES_MAX = 256 << 20
 """Larger tasks are cut further if the partitions allow it, whatever the number of slots. So tasks
@@ -152,9 +155,10 @@ def check_cut(splits: int, partitions: int) -> None:
         raise ProtocolError(f"no job has {partitions} partitions for each of {splits} splits")
 
 
-def reduce_tasks_max(total_bytes: int, slots: int) -> int:
-    """The largest useful number of reduce tasks for this many bytes of map output."""
-    long_ones = total_bytes // LONG_REDUCE_TASK_BYTES // max(1, slots)
+def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
+    """The largest useful number of reduce tasks for this many bytes from so many map tasks."""
+    long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
+    long_ones = total_bytes // long_bytes // max(1, slots)
     per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_ones, LONG_REDUCE_TASKS_PER_SLOT))
     wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
@@ -301,7 +305,8 @@ class Ledger:
     def plan_reduce(self, slots: int) -> None:
         """Create the reduce tasks from the measured map outputs; none if there are no pairs."""
         sizes = self.partition_bytes
-        tasks_max = max(reduce_tasks_max(sum(sizes), slots), self.reduces_per_slot * slots)
+        useful = reduce_tasks_max(sum(sizes), slots, len(self.maps))
+        tasks_max = max(useful, self.reduces_per_slot * slots)
         ranges = group_partitions(sizes, tasks_max)
         self.cut_reduce(tuple(last for _, last in ranges))
 

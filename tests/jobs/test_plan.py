@@ -68,6 +68,10 @@ def test_reduce_tasks_are_a_few_for_each_slot():
     assert [reduce_tasks_max(mib << 20, 4) for mib in (16, 95, 96, 128, 1024)] == [8, 8, 12, 16, 16]
 
 
+def test_many_map_outputs_do_not_get_more_reduce_tasks():
+    assert [reduce_tasks_max(GIB, 4, maps) for maps in (256, 257, 10_000)] == [16, 12, 8]
+
+
 def test_the_reduce_can_be_planned_while_no_node_has_a_slot():
     assert reduce_tasks_max(GIB, 0) == GIB // REDUCE_TASK_BYTES_MAX
 
