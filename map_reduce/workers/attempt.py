@@ -133,6 +133,7 @@ from map_reduce.workers.shortcuts import (
     SumReduceSide,
     SumSide,
     TotalsReduceSide,
+    adds_totals,
     adds_up,
     goes_by_pairs,
     is_ready_made,
@@ -717,7 +718,7 @@ class _Attempt:
                 yield GuardedReduceSide(*given, folder, self._guard)
             elif reduces_by_adding(unformatted(self._functions.reduce)):
                 yield SumReduceSide(*given, folder)
-            elif reduces_by_adding(self._functions.combine):
+            elif adds_totals(self._functions):
                 yield TotalsReduceSide(*given, folder)
             else:
                 yield PairReduceSide(*given, folder)

@@ -730,6 +730,11 @@ class SumReduceSide(PairReduceSide):
         return True
 
 
+def adds_totals(functions: LoadedFunctions) -> bool:
+    """Whether a reduce task should add up what the combiner has added. Only a table pays."""
+    return compiled is not None and reduces_by_adding(functions.combine)
+
+
 class TotalsReduceSide(SumReduceSide):
     """A SumReduceSide for jobs in which only the combiner adds up: reduce gets each key's sum."""
 
@@ -739,9 +744,12 @@ class TotalsReduceSide(SumReduceSide):
         total, done = len(totals), 0
         for _, segment in totals.segments():
             keys, _, sums = segment.lists
-            bounds = (before + (to - before) * at // total for at in (done, done + len(keys)))
-            self._reduce_all(keys, [[one] for one in sums], *bounds)
-            done += len(keys)
+            for first in range(0, len(keys), KEYS_AT_A_TIME):  # lists take more room than sums
+                some = slice(first, first + KEYS_AT_A_TIME)
+                lists = [[one] for one in sums[some]]
+                bounds = (before + (to - before) * at // total for at in (done, done + len(lists)))
+                self._reduce_all(keys[some], lists, *bounds)
+                done += len(lists)
         return True
 
 
