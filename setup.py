@@ -6,12 +6,14 @@ headers, the package is installed without it, and does the same in Python (map_r
 
 from setuptools import Extension, setup
 
+PARTS = ("dicts", "maps", "pairs", "pickles", "table")
+
 setup(
     ext_modules=[
         Extension(
             "map_reduce._kernel",
-            [f"native/{name}.c" for name in ("kernel", "maps", "pairs", "pickles", "table")],
-            depends=[f"native/{name}.h" for name in ("maps", "pairs", "pickles", "table")],
+            [f"native/{name}.c" for name in ("kernel", *PARTS)],
+            depends=[f"native/{name}.h" for name in PARTS],
             # Without -O3, counting line ends is not vectorised.
             extra_compile_args=["-O3", "-fvisibility=hidden"],
             optional=True,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -102,14 +102,15 @@ def files_in(path: str) -> Path | list[Path]:
 def page_rank(server: ServerInterface, path: str) -> dict[str, int]:
     """Compute page ranks. Each step reads the file of links, and sends the ranks with its map
     function."""
-    ranks: dict[str, int] = {}
+    ranks: Mapping[str, int] = {}
     for _ in range(workloads.W5_ITERATIONS):
         with phase("submit"):
             job = server.startup(Path(path), ranked(ranks), workloads.w5_reduce, combine=added)
         follow(job)
         with phase("results"):
-            ranks = job.result()
-    return ranks
+            ranks = job.broadcast()
+    with phase("results"):
+        return job.result()
 
 
 def added(node: str, shares: list[int]) -> int:
@@ -117,7 +118,7 @@ def added(node: str, shares: list[int]) -> int:
     return sum(shares)
 
 
-def ranked(ranks: dict[str, int]) -> Callable[[int, str], Any]:
+def ranked(ranks: Mapping[str, int]) -> Callable[[int, str], Any]:
     """Return the map function of a step. Before the first one, all nodes have the same rank."""
     parse, share, first = workloads.w5_parse, workloads.w5_map, workloads.W5_ONE
 

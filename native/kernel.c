@@ -9,6 +9,7 @@
  * a key that was put into the dict by the Python code is of a user's class; and so may breathe().
  */
 
+#include "dicts.h"
 #include "maps.h"
 #include "pairs.h"
 #ifdef __GLIBC__
@@ -688,50 +689,6 @@ load_lists(PyObject *Py_UNUSED(module), PyObject *given)
     PyObject *value = value_of_pickle(data.buf, &end);
     PyBuffer_Release(&data);
     return value == NULL && !PyErr_Occurred() ? Py_NewRef(Py_None) : value;
-}
-
-static int
-take_result(PyObject *results, Lists *lists)
-{
-    size_t bytes;
-    const char *text = next_key(lists, &bytes);
-    PyObject *key = text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
-    PyObject *value = PyLong_FromLongLong(next_value(lists));
-    int failed = key == NULL || value == NULL || PyDict_SetItem(results, key, value) < 0;
-    Py_XDECREF(key);
-    Py_XDECREF(value);
-    return failed ? -1 : 0;
-}
-
-/* 1: the keys and values of the pickle there are taken, and ``data`` is its end; 0: pickle is to read it; -1: an
- * exception. */
-static int
-take_pickle(PyObject *results, const char **data, const char *end)
-{
-    Lists lists;
-    if (has_lists(*data, end, 0, &lists)) {
-        *data = lists.end;
-        for (; lists.count; lists.count--) {
-            if (take_result(results, &lists) < 0) {
-                return -1;
-            }
-        }
-        return 1;
-    }
-    PyObject *both = value_of_pickle(*data, &end), *keys, *values;
-    if (both == NULL) {
-        return PyErr_Occurred() ? -1 : 0;
-    }
-    int taken = PyTuple_CheckExact(both) && PyTuple_GET_SIZE(both) == 2 &&
-                PyList_CheckExact(keys = PyTuple_GET_ITEM(both, 0)) &&
-                PyList_CheckExact(values = PyTuple_GET_ITEM(both, 1)) &&
-                PyList_GET_SIZE(keys) == PyList_GET_SIZE(values);
-    for (Py_ssize_t at = 0; taken > 0 && at < PyList_GET_SIZE(keys); at++) {
-        taken = PyDict_SetItem(results, PyList_GET_ITEM(keys, at), PyList_GET_ITEM(values, at)) < 0 ? -1 : 1;
-    }
-    Py_DECREF(both);
-    *data = end;
-    return taken;
 }
 
 static PyObject *

@@ -45,7 +45,7 @@ LAYERS = {
     "liveness": set(),
     "_version": set(),
     "tuples": set(),
-    "pickling": {"machine"},
+    "pickling": {"machine", "kernel"},
     "ordering": {"kernel"},
     "folders": set(),
     "kernel": set(),

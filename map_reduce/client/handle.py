@@ -18,7 +18,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
@@ -30,7 +30,6 @@ from map_reduce.client.inputs import AnyInput, InRing, ItemInput, RingInput
 from map_reduce.client.progress import Bar, JobProgress, TimeSeen
 from map_reduce.client.shipping import unpickle, unpickle_next
 from map_reduce.errors import (
-    BadKeyError,
     BlockMissingError,
     ClusterError,
     ConfigError,
@@ -43,10 +42,8 @@ from map_reduce.errors import (
     Unreachable,
     UserCodeError,
 )
-from map_reduce.kernel import compiled
 from map_reduce.late import Log
 from map_reduce.liveness import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.machine import not_collecting
 from map_reduce.messages import (
     ENDED,
     HOLD_S_MAX,
@@ -64,11 +61,13 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.pickling.results import Lists, dict_in, lists_in
 from map_reduce.ring.lookup import replica_group
 from map_reduce.server.access import Access
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
+    from map_reduce.client.broadcast import Broadcast
     from map_reduce.client.explain import Explanation, JobReport
     from map_reduce.client.history import LogLine
     from map_reduce.client.submission import Submitted
@@ -271,8 +270,6 @@ JOINED_BYTES_MAX = 64 << 10
 """Largest size of small parts that are joined to one split."""
 
 ResultPairs = list[tuple[Any, Any]]
-Lists = tuple[list[Any], list[Any]]
-"""Keys, and the result for each key."""
 
 
 def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
@@ -283,7 +280,7 @@ def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
         ClusterError: no node that answers has the results.
     """
     with _opened(part, access) as file:
-        yield from _lists(file, job_id)
+        yield from lists_in(file, job_id, unpickle_next)
 
 
 def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
@@ -321,52 +318,13 @@ def pieces_of(part: OutputPart, access: Access, job_id: str) -> Iterator[ResultP
         yield list(zip(keys, values, strict=True))
 
 
-def dict_of(parts: Iterable[OutputPart], access: Access, job_id: str) -> dict[Any, Any]:
-    """Return the results of all parts, in order.
-
-    Raises:
-        BadKeyError: several results have equal keys.
-        UserCodeError, ClusterError: as :func:`lists_of`.
-    """
-    # A dict that has had another key than a str keeps the hashes of its keys. So it need not read
-    # all over memory to tell keys apart, and a large one is filled a fifth sooner.
-    results: dict[Any, Any] = {None: None}
-    del results[None]
-    total = 0
+def _files_of(
+    parts: Iterable[OutputPart], access: Access
+) -> Generator[tuple[BinaryIO, int], None, None]:
+    """Yield each part's file, which is open until the next one, and its number of results."""
     for part in parts:
-        total += part.records
         with _opened(part, access) as file:
-            _take_ready(results, file)
-            for keys, values in _lists(file, job_id):
-                results.update(zip(keys, values, strict=True))
-                _take_ready(results, file)
-    if len(results) < total:
-        raise BadKeyError(
-            f"{total - len(results)} of the {total} results of job {job_id} have a key that "
-            "equals another result's key, so the values of equal keys were not reduced together. "
-            "Equal keys need equal hashes, and if the job sorts, the `<` of keys has to agree "
-            "with their `==`"
-        )
-    return results
-
-
-def _take_ready(results: dict[Any, Any], file: BinaryIO) -> None:
-    """Read the results that compiled code can read, and move on to the rest."""
-    if compiled is None:
-        return
-    start = file.tell()
-    with not_collecting():
-        if isinstance(file, io.BytesIO):
-            file.seek(compiled.take_results(results, file.getbuffer(), start))
-            return
-        import mmap
-
-        compiled.use_huge_pages(True)  # only for these objects: the process is the user's
-        try:
-            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                file.seek(compiled.take_results(results, data, start))
-        finally:
-            compiled.use_huge_pages(False)
+            yield file, part.records
 
 
 def form_of(status: JobStatus) -> str:
@@ -390,23 +348,6 @@ def splits_of(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
         elif part.records:
             splits.append(PartItems(part.inline, part.ref, part.records))
     return tuple(splits)
-
-
-def _lists(file: BinaryIO, job_id: str) -> Iterator[Lists]:
-    """Yield the results from the file's position to its end."""
-    start = file.tell()
-    end = file.seek(0, io.SEEK_END)
-    file.seek(start)
-    while file.tell() < end:
-        try:
-            with not_collecting():
-                keys, values = unpickle_next(file)
-        except Exception as error:  # a user's class can raise anything while it unpickles
-            raise UserCodeError(
-                f"the results of job {job_id} cannot be unpickled here: "
-                f"{type(error).__name__}: {error}"
-            ) from error
-        yield keys, values
 
 
 # ------------------------------------------------------------------ the handle
@@ -479,7 +420,7 @@ class JobHandle(InRing):
         self._combines = combines
         self._told = False
         self._reads = list(reads)
-        self._results: dict[Any, Any] | None = None
+        self._results: dict[Any, Any] | Broadcast | None = None
         self._released = False
         self._outlives = outlives
         self._job = job
@@ -646,8 +587,24 @@ class JobHandle(InRing):
             if self._results is None:
                 status = self._of_pairs(self._successful(start_s, timeout_s))
                 self._results = self._fetch(status)
-                self.release()
-                self._tell()
+                self._fetched(status)
+            return self._results if isinstance(self._results, dict) else self._results.as_dict()
+
+    def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
+        """Wait for the end of the job, and return its results for the functions of later jobs.
+
+        Those functions get the dict of :meth:`result`. But this script does not make that dict and
+        pickle it again, unless it reads the results itself. Raises as :meth:`result`.
+        """
+        from map_reduce.client.broadcast import Broadcast  # few scripts need it
+
+        with self._waiting(timeout_s) as start_s:
+            if self._results is None:
+                status = self._of_pairs(self._successful(start_s, timeout_s))
+                with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
+                    parts = [(file.read(), records) for file, records in files]
+                self._results = Broadcast(parts, self.id)
+                self._fetched(status)
             return self._results
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
@@ -1004,7 +961,8 @@ class JobHandle(InRing):
 
     def _fetch(self, status: JobStatus) -> dict[Any, Any]:
         try:
-            return dict_of(self._all_parts(status), self._access, self.id)
+            with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
+                return dict_in(files, self.id, unpickle_next)
         except UserCodeError:
             self.release()
             raise

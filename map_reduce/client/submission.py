@@ -246,6 +246,9 @@ def store(
 _SEE_ALL = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
 """Names of functions that can read variables without naming them."""
 
+_ORIGIN = b"\x06origin"
+"""That name as pickle and marshal write it, after its length; not as a part of any text."""
+
 
 def needs_numbers(job: Job, pickled: bytes) -> bool:
     """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
@@ -261,7 +264,7 @@ def needs_numbers(job: Job, pickled: bytes) -> bool:
         function, before = function.__func__, 1
     elif type(function).__module__ == "map_reduce.maps":
         function, before = type(function).__call__, 1
-    if not isinstance(function, FunctionType) or job.options.skip or b"origin" in pickled:
+    if not isinstance(function, FunctionType) or job.options.skip or _ORIGIN in pickled:
         return True
     code = function.__code__
     if code.co_argcount <= before or not _SEE_ALL.isdisjoint(code.co_names):
