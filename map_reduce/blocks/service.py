@@ -92,6 +92,10 @@ class RingBlocks:
         """The name under which to store a block of this size."""
         return names[0] if self._placing is None else self._placing.choose(names, size_bytes)
 
+    def digest_of(self, data: bytes) -> bytes:
+        """The digest that a block with these bytes gets."""
+        return UNCHECKED if self._alone else digest_of(data)
+
     def put(
         self,
         name: str,
@@ -108,7 +112,7 @@ class RingBlocks:
             ClusterError: for 20 seconds, no majority of the replica group acknowledged them; the
                 text names the nodes and their answers.
         """
-        ref = BlockRef(name, len(data), digest or (UNCHECKED if self._alone else digest_of(data)))
+        ref = BlockRef(name, len(data), digest or self.digest_of(data))
         me = self._peers.me if self._alone else None
         self._put(ref, _Memory(data), me, heard, begins=begins)
         return ref

@@ -74,7 +74,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.blocks import Replica
-from map_reduce.messages.identifiers import Member, digest_of, distance, identifier_of
+from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.records.paxos import Birth, Record, may_become_quorum
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.server.access import Access, Hearing
@@ -306,7 +306,7 @@ class _Submission:
         line = sorted(nodes, key=lambda node: distance(place, node.identifier))
         members = self._access.records.choose_odd_members(line)
         first = min(line, key=lambda node: self._access.peers.is_silent(node.address))
-        return Birth(digest_of(self._pickled), nonce, members, first)
+        return Birth(self._access.blocks.digest_of(self._pickled), nonce, members, first)
 
     def submit(self, sources: Sequence[AnyInput | SampleInput]) -> Submitted:
         functions = self._functions()

@@ -34,7 +34,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.kernel import compiled
-from map_reduce.machine import frame_of, signal_at_end
+from map_reduce.machine import frame_of, machine_is_busy, signal_at_end
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.work import (
     AttemptId,
@@ -163,7 +163,8 @@ class WorkerProcess:
         try:
             first = self._inbox.get(timeout=REHEARSE_AFTER_S)
         except Empty:
-            rehearse()
+            if not machine_is_busy():
+                rehearse()
         while True:
             run, first = _taken(first or self._inbox.get()), []
             if run is None:
@@ -419,7 +420,8 @@ def identity_of(descriptor: int) -> tuple[int, int] | None:
 # A forked process shares its memory with the template until it writes to it, and the first write to
 # each page costs some microseconds. A first attempt writes to hundreds of pages, most of them with
 # code and data of this library. After a rehearsal, the job's first attempt takes a third of the
-# time. The template also runs rehearsals when it has time.
+# time. But a rehearsal takes longer than it saves, so there is none while all processors are at
+# work. The template also runs rehearsals when it has time.
 
 
 _ITEMS = ["to be", "or not to be"]
