@@ -909,6 +909,7 @@ class Reserve:
     def __init__(self, births: Births, lock: threading.Lock, *, slots: int, clean: int) -> None:
         self._births = births
         self._changed = threading.Condition(lock)
+        self._arrived = threading.Condition(lock)  # a clean one has come, or will not come
         self._slots = slots
         self._of_jobs_max = OF_JOBS_MAX * slots
         self._clean: list[Child] = []
@@ -916,6 +917,7 @@ class Reserve:
         self._leaving: list[Child] = []
         self._in_use: set[Child] = set()
         self._clean_wanted = clean
+        self._coming = 0  # clean ones that the thread is about to start
         self._refill_s = 0.0  # when to start clean ones if some are missing
         self._taken_s = -math.inf  # when the last clean one was taken
         self._closing = False
@@ -935,11 +937,16 @@ class Reserve:
         return child
 
     def start(self, job: JobKey) -> Child:
-        """Start a process for an attempt of this job. Call without the lock.
+        """Start a process for an attempt of this job, or take one that is being started: another
+        would have to wait for it. Call without the lock.
 
         Raises:
             OSError: the process cannot be started.
         """
+        with self._arrived:
+            self._arrived.wait_for(lambda: self._clean or not self._coming)
+            if (child := self.take(job)) is not None:
+                return child
         self._make_room()
         child = Child(self._births, job.imports)
         with self._changed:
@@ -1070,14 +1077,17 @@ class Reserve:
                     self._changed.wait(self._pause_s())
                 closing = self._closing
                 leaving = self._take_leaving()
-                missing = 0
-                if time.monotonic() >= self._refill_at_s():
-                    missing = self._clean_wanted - len(self._clean)
+                if not closing and time.monotonic() >= self._refill_at_s():
+                    self._coming = max(0, self._clean_wanted - len(self._clean))
                     self._refill_s = math.inf
-            for child in leaving:
-                child.kill()
-            if not closing:
-                self._start_clean(missing)
+            try:
+                for child in leaving:
+                    child.kill()
+                self._start_clean()
+            finally:
+                with self._arrived:
+                    self._coming = 0
+                    self._arrived.notify_all()
             for child in leaving:
                 child.end()
 
@@ -1106,8 +1116,8 @@ class Reserve:
             leaving.append(self._of_jobs.pop(0))
         return leaving
 
-    def _start_clean(self, number: int) -> None:
-        for _ in range(number):
+    def _start_clean(self) -> None:
+        while self._coming:
             if self._in_use and is_crowded(self._room):
                 return
             try:
@@ -1115,5 +1125,7 @@ class Reserve:
             except OSError as error:  # an attempt that cannot start one reports it
                 _log.info("no spare worker process could be started: %s", error)
                 return
-            with self._changed:
+            with self._arrived:
                 self._clean.append(child)
+                self._coming -= 1
+                self._arrived.notify_all()
