@@ -710,15 +710,16 @@ class JobMaster:
         past = self._note_past()
         with self._lock:
             self._last_word = EndJob(self.job_id, blocks=False, past=past)
-            waits = self._ending is not None and self._ending.failure is None
+            waits = self._ending is not None and self._ending.has_results_inline
         if not waits or self._closing.is_set():
             self.tell_of_end()
 
     def tell_of_end(self) -> None:
         """Tell all nodes that the job has ended, if they have not been told.
 
-        After a success this waits for a moment: usually the client fetches the results and releases
-        the job, and then one message to each node is enough.
+        If the results come with the job's end, this waits for a moment: usually the client releases
+        the job at once, and then one message to each node is enough. Larger results take time and
+        memory to fetch, so the job's worker processes should not stay meanwhile.
         """
         if (message := self.take_last_word()) is not None:
             self._around.tell_nodes(message)

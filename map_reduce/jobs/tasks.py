@@ -186,6 +186,12 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     ended_at_s: float = 0.0
     timeline: Timeline = Timeline()  # a brief one
 
+    @property
+    def has_results_inline(self) -> bool:
+        """Whether the job has succeeded, and all its results are in here."""
+        in_blocks = self.parts_ref is not None or any(part.ref for part in self.parts)
+        return self.failure is None and not in_blocks
+
 
 class JobState(msgspec.Struct, frozen=True, array_like=True):
     """The job's own record.
