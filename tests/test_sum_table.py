@@ -6,6 +6,7 @@ import ctypes
 import pickle
 import random
 import signal
+import subprocess
 import sys
 import threading
 from collections import defaultdict
@@ -276,6 +277,54 @@ def test_results_are_taken_into_a_dict(pairs, most):
     for outside in (-1, len(odd) + 1):
         with pytest.raises(ValueError, match="within"):
             loops.take_results({}, odd, outside)
+
+
+@pytest.mark.parametrize("keys", [str, int, lambda number: (number,)])
+def test_a_large_dict_is_filled_in_order(keys):
+    expected = {keys(number): -number for number in range(150_000)}
+    results: dict[Any, Any] = {}
+    data = loops.dump_lists(([*expected], [*expected.values()]))
+    assert loops.take_results(results, data, 0) == len(data)
+    assert [*results.items()] == [*expected.items()]
+
+
+def test_a_key_of_the_dict_can_raise_fill_other_dicts_and_trace_memory():
+    """The allocator is wrapped meanwhile."""
+    script = """if True:
+        import tracemalloc
+        from map_reduce.kernel import compiled
+
+        many = compiled.dump_lists(([*map(str, range(150_000))], [1] * 150_000))
+
+        class Key:
+            def __init__(self, act):
+                self.act = act
+            def __hash__(self):
+                return hash("7")
+            def __eq__(self, other):
+                self.act()
+                return False
+
+        def fill(act):
+            results = {Key(act): 0}
+            try:
+                compiled.take_results(results, many, 0)
+            except ZeroDivisionError:
+                print("raised", end=" ")
+            print(len(results), end=" ")
+
+        fill(lambda: 1 / 0)
+        fill(lambda: compiled.take_results({}, many, 0))
+        fill(tracemalloc.start)
+        fill(int)
+        print(tracemalloc.get_traced_memory()[1] > 1 << 20, end=" ")
+        fill(tracemalloc.stop)
+        fill(int)
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "raised 8 150001 150001 150001 True 150001 150001 "
 
 
 @given(lists_of_pairs, st.integers(1, 5))

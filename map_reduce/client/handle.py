@@ -594,12 +594,13 @@ class JobHandle(InRing):
         """Wait for the end of the job, and return its results for the functions of later jobs.
 
         Those functions get the dict of :meth:`result`. But this script does not make that dict and
-        pickle it again, unless it reads the results itself. Raises as :meth:`result`.
+        pickle it again, unless it reads the results itself. Raises as :meth:`stream`.
         """
         from map_reduce.client.broadcast import Broadcast  # few scripts need it
 
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
+                self._check_kept()
                 status = self._of_pairs(self._successful(start_s, timeout_s))
                 with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
                     parts = [(file.read(), records) for file, records in files]
@@ -917,9 +918,12 @@ class JobHandle(InRing):
         with self._waiting(timeout_s) as start_s:
             if self._results is not None:
                 return None
-            if self._released:
-                raise JobError(f"the results of job {self.id} were released, so they are deleted")
+            self._check_kept()
             return self._successful(start_s, timeout_s)
+
+    def _check_kept(self) -> None:
+        if self._released:
+            raise JobError(f"the results of job {self.id} were released, so they are deleted")
 
     def _each_part(self, status: JobStatus | None) -> Iterator[Iterator[ResultPairs]]:
         """Yield the results, part by part, a piece at a time."""

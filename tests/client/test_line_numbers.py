@@ -47,6 +47,7 @@ def yields(number, line):
 
 UNUSED = (
     lambda number, line: [(word, 1) for word in line.split()],
+    lambda number, line: [(line, "the original, of unknown origin")],
     *(yields, Mapper().unused, maps.words, maps.matches("a"), maps.fields(1)),
 )
 USED = (

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 import sys
 import threading
 
+import psutil
 import pytest
 from memory_ring import MemoryRing
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
@@ -17,6 +19,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable
 from map_reduce.job import Job
+from map_reduce.jobs.masters import Masters
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
@@ -43,6 +46,16 @@ def test_a_job_ends_with_its_node():
     with pytest.raises(ClusterError, match="closed"):
         server.startup(["a"], words, total)
     server.close()
+
+
+def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(monkeypatch):
+    monkeypatch.setattr(Masters, "tell_of_ends", lambda masters: None)  # which would end them later
+    with ServerInterface(slots=1, quiet=True) as server:
+        job = server.startup([0], lambda *_: [(os.getpid(), 0)], lambda *_: "x" * 100_000)
+        worker, _ = next(job.stream(WAIT_S))
+        with contextlib.suppress(psutil.NoSuchProcess):
+            psutil.Process(worker).wait(WAIT_S)
+        assert not psutil.pid_exists(worker)
 
 
 def test_a_thread_that_waits_for_a_result_hears_of_the_close():

@@ -1,0 +1,118 @@
+"""Functions that use the results of an earlier job."""
+
+import enum
+import pickle
+import threading
+from dataclasses import dataclass
+
+import pytest
+from test_steps import eventually, ids, on
+
+from map_reduce import reducers
+from map_reduce.client import broadcast
+from map_reduce.errors import JobError, JobTimeoutError
+
+pytestmark = pytest.mark.long
+
+WAIT_S = 60
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int
+
+
+class Colour(enum.Enum):
+    RED = 1
+
+
+RESULTS = {
+    "none": {},
+    "counts": {"a": 1, "ä\ud800": -(2**63), "": 0},
+    "many": {f"key {number}": number for number in range(70_000)},
+    "plain": {number: [number / 2, None] for number in range(20_000)},
+    "mixed": {"a": 2**70, 1: Point(1), (1, "b"): {"c": Colour.RED}, Point(2): b""},
+}
+
+
+def job_with(server, results):
+    return server.startup(results, lambda key, value: [(key, value)], lambda key, one: one[0])
+
+
+def seen_by_a_job(server, held):
+    job = server.startup([0], lambda *_: [("seen", held)], lambda key, one: one[0])
+    return job.result(WAIT_S)["seen"]
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_functions_get_the_dict_of_the_results(server, name, monkeypatch):
+    job = job_with(server, RESULTS[name])
+    held = job.broadcast(WAIT_S)
+    with monkeypatch.context() as patch:
+        patch.delattr(broadcast.Broadcast, "as_dict")  # the script makes none
+        assert len(held) == len(RESULTS[name])
+        assert repr(held) == f"<Broadcast of job {job.id}: {len(held):,} results>"
+        seen = seen_by_a_job(server, held)
+    assert type(seen) is dict
+    assert seen == RESULTS[name]
+    assert [*seen] == [*job.result()]
+
+
+def test_steps_on_a_ring(ring_of):
+    server, ranks = on(ring_of(3)), {}
+    for _ in range(3):
+        job = server.startup(
+            range(20_000),
+            lambda _, n, ranks=ranks: [(str(n), n + ranks.get(str(n), 0))],
+            reducers.sum,
+        )
+        ranks = job.broadcast(WAIT_S)
+    assert ranks == {str(n): 3 * n for n in range(20_000)}
+
+
+def test_the_script_can_read_the_results_in_every_way(server, tmp_path):
+    job = job_with(server, {"a": 1, "b": 2})
+    held = job.broadcast(WAIT_S)
+    eventually(lambda: job.id not in ids(server))
+    assert job.broadcast() is held
+    assert pickle.loads(pickle.dumps(held)) == {"a": 1, "b": 2}
+    assert (held["a"], held.get("c"), "b" in held, sum(held.values())) == (1, None, True, 3)
+    assert dict(held) == dict(job.stream()) == job.result() == {"a": 1, "b": 2}
+    assert job.result() is job.result()
+    assert job_with(server, job).result(WAIT_S) == job_with(server, held).result(WAIT_S) == held
+    [saved] = job.save(tmp_path / "out", "text")
+    assert sorted(saved.read_text().splitlines()) == ["a\t1", "b\t2"]
+
+
+def test_functions_see_what_the_script_has_changed(server):
+    job = job_with(server, {"a": [1]})
+    held = job.broadcast(WAIT_S)
+    held["a"].append(2)
+    assert seen_by_a_job(server, held) == {"a": [1, 2]}
+
+
+def test_results_that_were_fetched_are_used(server):
+    job = job_with(server, {"a": 1})
+    assert job.result(WAIT_S) is job.broadcast()
+
+
+def test_it_fails_as_result_does(server):
+    with pytest.raises(ZeroDivisionError):
+        server.startup([1], lambda *_: 1 / 0, reducers.sum).broadcast(WAIT_S)
+    as_files = server.startup([1], lambda *pair: [pair], reducers.sum, save_as="text")
+    with pytest.raises(JobError, match="save_as"):
+        as_files.broadcast(WAIT_S)
+    as_files.release()
+    endless = server.startup([1], lambda *_: threading.Event().wait(), reducers.sum)
+    with pytest.raises(JobTimeoutError):
+        endless.broadcast(0.01)
+    endless.release()
+
+
+@pytest.mark.parametrize("name", ["counts", "many"])
+def test_results_that_were_released_are_told_of(server, name):
+    job = job_with(server, RESULTS[name])
+    job.wait(WAIT_S)
+    job.release()
+    with pytest.raises(JobError, match="released"):
+        job.broadcast(WAIT_S)
