@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import threading
@@ -180,6 +181,7 @@ def main() -> None:
     parser.add_argument("--slots", type=int, default=2, help="worker processes")
     asked = parser.parse_args()
     options = Options(memory_mb_max=asked.memory, timeout_s=TIMEOUT_S, backups=False)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the text is deleted
     folder = Path(tempfile.mkdtemp(prefix="bounded-"))
     try:
         with ServerInterface(slots=asked.slots) as server:

@@ -76,7 +76,9 @@ def report(counts: Mapping[str, int]) -> None:
 @contextlib.contextmanager
 def surroundings() -> Iterator[dict[str, str]]:
     """Yield the environment for a benchmark's programs: their own temporary folder and cluster
-    file, so that they do not use a running cluster, and only loopback."""
+    file, so that they do not use a running cluster, and only loopback. From then on SIGTERM
+    ends the benchmark as Ctrl-C does, so that it stops its programs and deletes its files."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="benchmark-", ignore_cleanup_errors=True) as folder:
         yield {
             **os.environ,

@@ -6,19 +6,24 @@ import contextlib
 import json
 import os
 import signal
-import sys
 from collections.abc import Iterator, Mapping
 
 import measure
 
 NODES = 3
-COMMAND = (sys.executable, "-m", "map_reduce")
+
+
+def command(env: Mapping[str, str], *arguments: str) -> str:
+    # Imported here, so that it does not count for contenders that start no ring.
+    from map_reduce.server.local_cluster import this_program
+
+    return measure.run([*this_program(), *arguments], env, timeout_s=60)
 
 
 @contextlib.contextmanager
 def of_processes(env: Mapping[str, str]) -> Iterator[None]:
     """Run a ring; clients with the same ``env`` find it, because that names the cluster file."""
-    measure.run([*COMMAND, "cluster", "--nodes", str(NODES), "--detach"], env, timeout_s=60)
+    command(env, "cluster", "--nodes", str(NODES), "--detach")
     pids = node_pids(env)
     try:
         if len(pids) != NODES:
@@ -26,7 +31,7 @@ def of_processes(env: Mapping[str, str]) -> Iterator[None]:
         yield
     finally:
         try:
-            measure.run([*COMMAND, "stop"], env, timeout_s=60)
+            command(env, "stop")
         except RuntimeError:
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
@@ -35,5 +40,5 @@ def of_processes(env: Mapping[str, str]) -> Iterator[None]:
 
 
 def node_pids(env: Mapping[str, str]) -> list[int]:
-    status = json.loads(measure.run([*COMMAND, "status", "--json"], env, timeout_s=60))
+    status = json.loads(command(env, "status", "--json"))
     return [node["pid"] for node in status["nodes"]]

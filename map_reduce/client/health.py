@@ -23,6 +23,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from map_reduce import kernel
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
 from map_reduce.blocks.transfer import ArcHealth, Health, health
@@ -581,6 +582,11 @@ def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
 
 def _machine(certs: Path | None) -> Iterator[Line]:
     yield Line(f"map-reduce {VERSION}, Python {platform.python_version()}")
+    if kernel.compiled is None:
+        yield Line(
+            "the compiled part is missing or switched off, so jobs take up to three times as long. "
+            "To get it, install a C compiler and Python's headers, and then map-reduce again"
+        )
     try:
         config = NodeConfig.from_environment()
     except ConfigError as error:

@@ -165,6 +165,19 @@ class NodeProcess:
     address: Address
 
 
+def this_program() -> list[str]:
+    """Return the command that runs ``map-reduce`` of this installation.
+
+    ``python -m`` looks in the current folder first. In a clone it would find the source, which can
+    be another version, and lacks the compiled part.
+    """
+    here, own = Path("map_reduce"), Path(__file__).parents[1]
+    if os.path.isfile(here / "__init__.py") and not here.samefile(own):
+        start = "import sys; sys.path[:] = filter(None, sys.path); import map_reduce.__main__"
+        return [sys.executable, "-c", start]
+    return [sys.executable, "-m", "map_reduce"]
+
+
 class NodeLaunch:
     """A node process that is starting.
 
@@ -187,7 +200,7 @@ class NodeLaunch:
         settings: Mapping[str, str] | None = None,
     ) -> None:
         self._ready, ready_child = os.pipe()
-        command = [sys.executable, "-m", "map_reduce", "node", "--port", str(port)]
+        command = [*this_program(), "node", "--port", str(port)]
         command += ["--slots", str(slots), "--ready-fd", str(ready_child), "--lifeline"]
         for address in join:
             command += ["--join", str(address)]
@@ -296,7 +309,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
     refuse_second_cluster(path)
     make_cluster_folder(path)
     log_path = path.with_suffix(".log")
-    command = [sys.executable, "-m", "map_reduce", "cluster", "--nodes", str(nodes)]
+    command = [*this_program(), "cluster", "--nodes", str(nodes)]
     command += ["--port", str(first_port)]
     if slots is not None:
         command += ["--slots", str(slots)]

@@ -12,10 +12,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from map_reduce.cli import main
+from map_reduce.client import health
 from map_reduce.client.handle import JobHandle, JobSource
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
@@ -225,6 +227,13 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
         "problems": [],
     }
     assert command("ping", "--alive") == f"{address} answers\n"
+
+
+@pytest.mark.parametrize("compiled", [None, object()])
+def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
+    monkeypatch.setattr(health, "kernel", SimpleNamespace(compiled=compiled))
+    told = [line for line in health._machine(None) if "compiled part is missing" in line.text]
+    assert [line.status for line in told] == ([0] if compiled is None else [])
 
 
 def test_the_doctor_says_what_is_wrong_and_what_to_do(

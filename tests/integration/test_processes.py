@@ -286,3 +286,11 @@ def test_more_results_than_fit_a_message(ring):
     results = ring.startup(list(range(100)), spread, lambda key, values: values[0]).result(WAIT_S)
     assert len(results) == 20_000
     assert set(results.values()) == {bytes(500)}
+
+
+def test_nodes_are_of_this_installation_even_if_started_in_a_clone(tmp_path, monkeypatch):
+    (tmp_path / "map_reduce").mkdir()
+    (tmp_path / "map_reduce" / "__init__.py").write_text("raise SystemExit('the source')")
+    monkeypatch.chdir(tmp_path)
+    with LocalCluster(1) as cluster, ServerInterface(str(cluster.nodes[0].address)) as server:
+        assert server.startup(TEXT, words, total).result(WAIT_S) == COUNTS
