@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import random
 import sys
@@ -354,7 +355,7 @@ def test_neighbours_are_one_key_only_if_they_are_equal(keys):
 def test_long_texts_that_begin_alike_sort_on_a_small_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]
     made = held([(key, None) for key in keys])
-    before = threading.stack_size(64 * 1024)
+    before = threading.stack_size(max(64 * 1024, os.sysconf("SC_THREAD_STACK_MIN")))
     try:
         thread = threading.Thread(target=made.sort)
         thread.start()

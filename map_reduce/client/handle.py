@@ -61,13 +61,12 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.pickling.results import Lists, dict_in, lists_in
+from map_reduce.pickling.results import Broadcast, Lists, are_plain, dict_from, dict_in, lists_in
 from map_reduce.ring.lookup import replica_group
 from map_reduce.server.access import Access
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
-    from map_reduce.client.broadcast import Broadcast
     from map_reduce.client.explain import Explanation, JobReport
     from map_reduce.client.history import LogLine
     from map_reduce.client.submission import Submitted
@@ -593,18 +592,20 @@ class JobHandle(InRing):
     def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
         """Wait for the end of the job, and return its results for the functions of later jobs.
 
-        Those functions get the dict of :meth:`result`. But this script does not make that dict and
-        pickle it again, unless it reads the results itself. Raises as :meth:`stream`.
+        In the workers it is the dict of :meth:`result`; here it is a mapping that you can read. If
+        keys and values are text and numbers, this script does not make the dict and pickle it
+        again, unless it reads them. Raises as :meth:`stream`.
         """
-        from map_reduce.client.broadcast import Broadcast  # few scripts need it
-
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
                 self._check_kept()
                 status = self._of_pairs(self._successful(start_s, timeout_s))
                 with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
                     parts = [(file.read(), records) for file, records in files]
-                self._results = Broadcast(parts, self.id)
+                if all(are_plain(data) for data, _ in parts):
+                    self._results = Broadcast(parts, self.id)
+                else:
+                    self._results = dict_from(parts, self.id, unpickle_next)
                 self._fetched(status)
             return self._results
 

@@ -582,11 +582,11 @@ def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
 
 def _machine(certs: Path | None) -> Iterator[Line]:
     yield Line(f"map-reduce {VERSION}, Python {platform.python_version()}")
-    if kernel.compiled is None:
-        yield Line(
-            "the compiled part is missing or switched off, so jobs take up to three times as long. "
-            "To get it, install a C compiler and Python's headers, and then map-reduce again"
-        )
+    if kernel.compiled is None:  # it is optional, so this is no problem
+        advice = "install a C compiler and Python's headers, and then map-reduce again"
+        if os.environ.get("MAP_REDUCE_COMPILED") == "0":
+            advice = "unset MAP_REDUCE_COMPILED"
+        yield Line(f"jobs run without the compiled part; for up to three times the speed, {advice}")
     try:
         config = NodeConfig.from_environment()
     except ConfigError as error:

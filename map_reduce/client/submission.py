@@ -253,8 +253,9 @@ _ORIGIN = b"\x06origin"
 def needs_numbers(job: Job, pickled: bytes) -> bool:
     """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
 
-    They do if its map function uses its first argument, as far as its code tells, if any function
-    can ask for the ``origin`` of its record, and if bad records are listed.
+    They do if its map function uses its first argument, as far as its code tells, if the script's
+    functions name ``origin``, and if bad records are listed. If other code asks for the origin, the
+    worker counts the lines then.
 
     Args:
         pickled: the job's functions, with everything that they use.

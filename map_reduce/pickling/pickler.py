@@ -34,6 +34,7 @@ from map_reduce.pickling.functions import (
     submodules_of,
 )
 from map_reduce.pickling.objects import MAINS, is_own, is_put_together, reduced
+from map_reduce.pickling.results import Broadcast
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
@@ -297,6 +298,8 @@ class Pickler(pickle.Pickler):
         owner, name = method.__self__, method.__name__
         if isinstance(owner, types.ModuleType):
             return _replaced(method) or NotImplemented
+        if type(owner) is Broadcast:  # which arrives as a dict, with other methods
+            return getattr, (owner, name)
         if owner is None or isinstance(owner, type):
             return NotImplemented
         if getattr(owner, name, None) != method:  # a decorator or a subclass hides it

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+import threading
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, BinaryIO
 
 from map_reduce.errors import BadKeyError, UserCodeError
@@ -73,13 +74,6 @@ def dict_in(
     return results
 
 
-def dict_from(
-    parts: Iterable[tuple[bytes, int]], job_id: str, load_next: LoadNext = pickle.load
-) -> dict[Any, Any]:
-    """Do the same with parts that are in memory. The pickle of a broadcast calls this function."""
-    return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
-
-
 def _take_ready(results: dict[Any, Any], file: BinaryIO) -> None:
     """Read the results that compiled code can read, and move on to the rest."""
     if compiled is None:
@@ -97,3 +91,77 @@ def _take_ready(results: dict[Any, Any], file: BinaryIO) -> None:
                 file.seek(compiled.take_results(results, data, start))
         finally:
             compiled.use_huge_pages(False)
+
+
+# ----------------------------------------------------------------------
+# Results on their way to the functions of later jobs.
+#
+# The script holds the bytes that the reduce tasks have written, and sends them with the functions.
+# Only the workers make a dict of them. If the script reads the results, it makes the dict, too.
+# From then on that dict is sent, because the script can have changed its values.
+#
+# This is only for plain results. Objects have to be pickled anew: their bytes hold their classes,
+# and the globals that these use, as they were in the earlier job.
+
+
+Parts = Sequence[tuple[bytes, int]]
+"""The bytes of each task's results, and how many results they are."""
+
+_HEAD = pickle.PROTO + b"\x05" + pickle.FRAME
+_BODY_AT = len(_HEAD) + 8
+_PLAIN_BEGINNINGS = (pickle.EMPTY_LIST + pickle.MARK, pickle.EMPTY_LIST * 2)
+
+
+def are_plain(data: bytes) -> bool:
+    """Whether compiled code has written all these pickles, so that they hold only text, numbers and
+    the like. Each of them is one frame, and unlike pickle it does not memoize the first list."""
+    at = 0
+    while data.startswith(_HEAD, at) and data.startswith(_PLAIN_BEGINNINGS, at + _BODY_AT):
+        at += _BODY_AT + int.from_bytes(data[at + len(_HEAD) : at + _BODY_AT], "little")
+    return at == len(data)
+
+
+def dict_from(parts: Parts, job_id: str, load_next: LoadNext = pickle.load) -> dict[Any, Any]:
+    """Do what :func:`dict_in` does. The pickle of a broadcast calls this function."""
+    return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
+
+
+class Broadcast(Mapping[Any, Any]):
+    """The plain results of a job, as a mapping that becomes a dict when it is unpickled."""
+
+    def __init__(self, parts: Parts, job_id: str) -> None:
+        self._held: Parts | dict[Any, Any] = parts
+        self._job_id = job_id
+        self._lock = threading.Lock()
+
+    def as_dict(self) -> dict[Any, Any]:
+        """Return the results, always in the same dict."""
+        with self._lock:
+            if not isinstance(self._held, dict):
+                self._held = dict_from(self._held, self._job_id)
+            return self._held
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.as_dict()[key]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.as_dict())
+
+    def __len__(self) -> int:
+        held = self._held
+        return len(held) if isinstance(held, dict) else sum(records for _, records in held)
+
+    def items(self) -> ItemsView[Any, Any]:
+        return self.as_dict().items()
+
+    def values(self) -> ValuesView[Any]:
+        return self.as_dict().values()
+
+    def __repr__(self) -> str:
+        return f"<Broadcast of job {self._job_id}: {len(self):,} results>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        held = self._held
+        if isinstance(held, dict):
+            return dict, (), None, None, iter(held.items())
+        return dict_from, (held, self._job_id)

@@ -106,7 +106,7 @@ class JobKey(NamedTuple):
     """What a worker process belongs to: a job with its functions."""
 
     job_id: str
-    functions: bytes  # their digest
+    functions: bytes  # their digest, if the node computes digests
     imports: bytes = b""  # see messages.Functions
 
 

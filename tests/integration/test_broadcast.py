@@ -2,6 +2,8 @@
 
 import enum
 import pickle
+import subprocess
+import sys
 import threading
 from dataclasses import dataclass
 
@@ -9,8 +11,9 @@ import pytest
 from test_steps import eventually, ids, on
 
 from map_reduce import reducers
-from map_reduce.client import broadcast
 from map_reduce.errors import JobError, JobTimeoutError
+from map_reduce.kernel import compiled
+from map_reduce.pickling import dumps, results
 
 pytestmark = pytest.mark.long
 
@@ -30,7 +33,7 @@ RESULTS = {
     "none": {},
     "counts": {"a": 1, "ä\ud800": -(2**63), "": 0},
     "many": {f"key {number}": number for number in range(70_000)},
-    "plain": {number: [number / 2, None] for number in range(20_000)},
+    "plain": {number: [number / 2, 1] for number in range(20_000)},
     "mixed": {"a": 2**70, 1: Point(1), (1, "b"): {"c": Colour.RED}, Point(2): b""},
 }
 
@@ -45,17 +48,84 @@ def seen_by_a_job(server, held):
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_functions_get_the_dict_of_the_results(server, name, monkeypatch):
+def test_functions_get_the_dict_of_the_results(server, name):
     job = job_with(server, RESULTS[name])
-    held = job.broadcast(WAIT_S)
-    with monkeypatch.context() as patch:
-        patch.delattr(broadcast.Broadcast, "as_dict")  # the script makes none
-        assert len(held) == len(RESULTS[name])
-        assert repr(held) == f"<Broadcast of job {job.id}: {len(held):,} results>"
-        seen = seen_by_a_job(server, held)
+    seen = seen_by_a_job(server, job.broadcast(WAIT_S))
     assert type(seen) is dict
     assert seen == RESULTS[name]
     assert [*seen] == [*job.result()]
+
+
+@pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
+@pytest.mark.parametrize("name", ["none", "counts", "many", "plain"])
+def test_the_script_makes_no_dict_of_plain_results(server, name, monkeypatch):
+    job = job_with(server, RESULTS[name])
+    with monkeypatch.context() as patch:
+        patch.delattr(results, "dict_in")
+        held = job.broadcast(WAIT_S)
+        assert repr(held) == f"<Broadcast of job {job.id}: {len(RESULTS[name]):,} results>"
+        later = server.startup([0], lambda *_: [("length", len(held))], reducers.sum)
+    assert later.result(WAIT_S) == {"length": len(RESULTS[name])}
+
+
+@pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
+@pytest.mark.parametrize("keys", [[], ["a"], ["a", "b"], ["a" * 100_000]])
+def test_no_pickle_of_python_is_taken_for_plain(keys):
+    plain, other = compiled.dump_lists((keys, keys)), dumps((keys, [Point(1)] * len(keys)))
+    assert results.are_plain(plain + plain)
+    for data in (other, plain + other, other + plain, plain[:-1]):
+        assert not results.are_plain(data)
+
+
+STEPS_WITH_OBJECTS = """
+import helpers
+from map_reduce import ServerInterface
+
+class Rank:
+    def __init__(self, value):
+        self.value = value
+    def scaled(self):
+        return self.value * RATE
+
+def first(key, values):
+    return values[0]
+
+with ServerInterface("embedded", quiet=True) as server:
+    RATE, helpers.SCALE = 1, 5
+    ranks = server.startup([2], lambda k, n: [(k, Rank(n))], first).broadcast()
+    sizes = server.startup([3], lambda k, n: [(k, helpers.Size(n))], first).broadcast()
+    RATE = 100
+    both = lambda k, _: [(k, (RATE, ranks[k].scaled(), sizes[k].scaled()))]
+    print(server.startup([0], both, first).result())
+"""
+
+HELPERS = """
+SCALE = 1
+
+class Size:
+    def __init__(self, value):
+        self.value = value
+    def scaled(self):
+        return self.value * SCALE
+"""
+
+
+def test_objects_come_with_the_present_state_of_the_script(tmp_path):
+    (tmp_path / "script.py").write_text(STEPS_WITH_OBJECTS)
+    (tmp_path / "helpers.py").write_text(HELPERS)
+    said = subprocess.check_output([sys.executable, tmp_path / "script.py"], timeout=WAIT_S)
+    assert said == b"{0: (100, 200, 15)}\n"
+
+
+def test_methods_of_it_can_be_sent(server):
+    held = job_with(server, {"a": 1}).broadcast(WAIT_S)
+    at, get, values = held.__getitem__, held.get, held.values
+    job = server.startup(["a"], lambda k, key: [(k, at(key) + get(key) + sum(values()))], max_of)
+    assert job.result(WAIT_S) == {0: 3}
+
+
+def max_of(key, values):
+    return max(values)
 
 
 def test_steps_on_a_ring(ring_of):
