@@ -652,6 +652,11 @@ pairs_pickled(Pairs *pairs, PyObject *args)
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (int values = 0; values < 2; values++) {
         for (Py_ssize_t at = 0; at < count; at++) {
+            const Entry *later = &entries[Py_MIN(at + 2 * AHEAD, count - 1)]; /* it has left the cache again */
+            const char *coming = values ? first_value_of(pairs, later) : item_of(pairs, later->key);
+            for (size_t line = 0; line < (values ? 3 : 1); line++) {
+                __builtin_prefetch((const void *)((uintptr_t)coming + 64 * line));
+            }
             const char *item = values ? first_value_of(pairs, &entries[at]) : item_of(pairs, entries[at].key);
             size_t size = bytes_of_item(item);
             memcpy(to, item, size);
