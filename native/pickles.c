@@ -391,6 +391,22 @@ close_last(Stack *stack, size_t values, int is_list)
     return push(stack, made);
 }
 
+/* The ints from there on: the lists of an index have little else. 1: they are on the stack; -1: an exception. */
+static int
+read_ints(Stack *stack, const char **from, const char *end)
+{
+    const char *at = *from;
+    int done = 1;
+    while (done > 0 && end - at > 5 && (*at == INT1 || *at == INT2 || *at == INT4)) {
+        int bytes = *at == INT4 ? 4 : *at == INT2 ? 2 : 1;
+        uint64_t bits = number_at(at + 1, 4) & (((uint64_t)1 << 8 * bytes) - 1);
+        done = push(stack, int_for(stack, (int32_t)bits));
+        at += 1 + bytes;
+    }
+    *from = at;
+    return done;
+}
+
 /* Do what one sign says, and go on to the next. 1: it is done; 0: it is of another's pickle; -1: an exception. */
 static int
 read_next(Stack *stack, const char **at, const char *end)
@@ -435,7 +451,7 @@ read_next(Stack *stack, const char **at, const char *end)
         }
     }
     *at += bytes;
-    return done;
+    return done > 0 ? read_ints(stack, at, end) : done;
 }
 
 PyObject *
