@@ -369,8 +369,9 @@ def test_all_processes_start_if_work_is_expected(scratch: Path) -> None:
         assert process_of(pool) in pids
 
 
-def test_a_slot_takes_a_process_that_is_being_started(
-    scratch: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
+    scratch: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
     begin, for_a_slot = reserve.Child.__init__, reserve.Reserve.start
@@ -379,6 +380,8 @@ def test_a_slot_takes_a_process_that_is_being_started(
         starters.append(threading.current_thread().name)
         is_starting.set()
         assert is_wanted.wait(WAIT_S)
+        if fails and len(starters) == 1:
+            raise OSError("too many open files")
         begin(child, *given)
 
     def telling_of_it(*given: Any) -> reserve.Child:
@@ -390,31 +393,7 @@ def test_a_slot_takes_a_process_that_is_being_started(
     with process_pool(scratch) as pool:
         assert is_starting.wait(WAIT_S)
         assert process_of(pool)
-    assert set(starters) == {"map-reduce-reserve"}
-
-
-def test_a_slot_starts_its_own_process_if_the_one_ahead_fails(
-    scratch: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    is_starting, is_wanted = threading.Event(), threading.Event()
-    begin, for_a_slot = reserve.Child.__init__, reserve.Reserve.start
-
-    def only_for_slots(child: reserve.Child, *given: Any) -> None:
-        if threading.current_thread().name == "map-reduce-reserve":
-            is_starting.set()
-            assert is_wanted.wait(WAIT_S)
-            raise OSError("too many open files")
-        begin(child, *given)
-
-    def telling_of_it(*given: Any) -> reserve.Child:
-        is_wanted.set()
-        return for_a_slot(*given)
-
-    monkeypatch.setattr(reserve.Child, "__init__", only_for_slots)
-    monkeypatch.setattr(reserve.Reserve, "start", telling_of_it)
-    with process_pool(scratch) as pool:
-        assert is_starting.wait(WAIT_S)
-        assert process_of(pool)
+    assert ("map-reduce-slot-0" in starters) is fails
 
 
 def test_a_process_that_dies_while_idle_is_reaped_and_replaced(pool: ProcessWorkerPool) -> None:
