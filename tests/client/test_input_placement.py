@@ -9,7 +9,7 @@ from map_reduce.client.submission import _Submission
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
 from map_reduce.messages.blocks import Replica
-from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.identifiers import Address, Member, digest_of
 from map_reduce.ring.lookup import Placement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
@@ -18,7 +18,9 @@ MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 def owners(loads, count):
     """Who owns the blocks that a submission puts."""
     put = []
-    blocks = SimpleNamespace(put=lambda name, data: put.append(name) or BlockRef(name, 0, b""))
+    blocks = SimpleNamespace(
+        put=lambda name, data: put.append(name) or BlockRef(name, 0, b""), digest_of=digest_of
+    )
     record = SimpleNamespace(choose_odd_members=lambda line: (Replica(MEMBERS[0].address, 1),))
     peers = SimpleNamespace(is_silent=lambda address: False)
     where = {"is_private": False, "is_embedded": False, "last_members": MEMBERS}
