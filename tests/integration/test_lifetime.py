@@ -19,6 +19,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable
 from map_reduce.job import Job
+from map_reduce.jobs.master import JobMaster
 from map_reduce.jobs.masters import Masters
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
@@ -49,10 +50,14 @@ def test_a_job_ends_with_its_node():
 
 
 def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(monkeypatch):
-    monkeypatch.setattr(Masters, "tell_of_ends", lambda masters: None)  # which would end them later
+    # The rounds of the master and of the job's watcher would also end them, but later.
+    has_told, tell = threading.Event(), JobMaster.tell_of_end
+    monkeypatch.setattr(Masters, "tell_of_ends", lambda masters: None)
+    monkeypatch.setattr(JobMaster, "tell_of_end", lambda master: (tell(master), has_told.set()))
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup([0], lambda *_: [(os.getpid(), 0)], lambda *_: "x" * 100_000)
         worker, _ = next(job.stream(WAIT_S))
+        assert has_told.wait(WAIT_S)
         with contextlib.suppress(psutil.NoSuchProcess):
             psutil.Process(worker).wait(WAIT_S)
         assert not psutil.pid_exists(worker)
