@@ -51,10 +51,10 @@ import os, sys, tempfile
 import map_reduce
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, NoNodeError
-import map_reduce.server.access, map_reduce.transport.pyro
 address, token_file, cluster_file = sys.argv[1:]
 home = tempfile.mkdtemp(dir="/tmp")
 os.chown(home, 65534, 65534)
+ServerInterface(sys.argv[1], quiet=True).close()  # imports all: the clone can be private
 os.setgroups([]); os.setgid(65534); os.setuid(65534)
 for path in (token_file, cluster_file):
     try:
