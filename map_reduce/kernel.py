@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
-VERSION = 12
+VERSION = 13
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -218,6 +218,10 @@ class Compiled(Protocol):
 
     Table: CompiledTableType
     Pairs: Callable[[], CompiledPairs]
+
+    def AsciiLines(self, data: bytes, /) -> Iterator[str]:
+        """Return an iterator over what :func:`lines_of` returns, which knows how many are left
+        (``native/lines.h``). Raises ValueError if the text is not ASCII."""
 
     def add_words(self, table: CompiledTable, lines: bytes, lowers: bool, /) -> bool:
         """Count the words of some lines, as ``maps.words`` does. False: Python must handle some of

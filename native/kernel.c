@@ -1,4 +1,4 @@
-/* The innermost loops of map tasks, and of reading text, compiled.
+/* The innermost loops of map tasks, compiled.
  *
  * kernel.py says what each function is for, and has the same in Python; a package without this
  * module works alike, and slower. What is here does the plain cases, which are nearly all, and says
@@ -10,6 +10,7 @@
  */
 
 #include "dicts.h"
+#include "lines.h"
 #include "maps.h"
 #include "pairs.h"
 #ifdef __GLIBC__
@@ -18,125 +19,6 @@
 #ifdef __linux__
 #include <sys/mman.h>
 #endif
-
-/* ------------------------------------------------------------------ text */
-
-/* A plain loop, which compilers make vector instructions of; the sum of 240 bytes fits into lanes of one byte. */
-static Py_ssize_t
-line_ends(const char *data, Py_ssize_t length)
-{
-    Py_ssize_t total = 0;
-    while (length > 0) {
-        Py_ssize_t some = length < 240 ? length : 240;
-        unsigned char found = 0;
-        for (Py_ssize_t at = 0; at < some; at++) {
-            found += data[at] == '\n';
-        }
-        total += found;
-        data += some;
-        length -= some;
-    }
-    return total;
-}
-
-int
-is_ascii(const char *data, Py_ssize_t length)
-{
-    unsigned char all = 0;
-    for (Py_ssize_t at = 0; at < length; at++) {
-        all |= (unsigned char)data[at];
-    }
-    return all < 128;
-}
-
-static PyObject *
-count_line_ends(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
-{
-    if (nargs != 3) {
-        PyErr_SetString(PyExc_TypeError, "count_line_ends takes data, start and end");
-        return NULL;
-    }
-    Py_ssize_t start = PyLong_AsSsize_t(args[1]);
-    if (start == -1 && PyErr_Occurred()) {
-        return NULL;
-    }
-    Py_ssize_t end = PyLong_AsSsize_t(args[2]);
-    if (end == -1 && PyErr_Occurred()) {
-        return NULL;
-    }
-    Py_buffer data;
-    if (PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) < 0) {
-        return NULL;
-    }
-    Py_ssize_t found = 0;
-    if (start < 0 || start > end || end > data.len) {
-        PyErr_SetString(PyExc_ValueError, "start and end are not within the data");
-        found = -1;
-    }
-    else {
-        Py_BEGIN_ALLOW_THREADS
-        found = line_ends((const char *)data.buf + start, end - start);
-        Py_END_ALLOW_THREADS
-    }
-    PyBuffer_Release(&data);
-    return found < 0 ? NULL : PyLong_FromSsize_t(found);
-}
-
-PyObject *
-text_from(const char *data, Py_ssize_t length, int ascii, const char *errors)
-{
-    if (!ascii && !is_ascii(data, length)) {
-        return PyUnicode_DecodeUTF8(data, length, errors);
-    }
-    PyObject *text = PyUnicode_New(length, 127);
-    if (text != NULL) {
-        memcpy(PyUnicode_1BYTE_DATA(text), data, (size_t)length);
-    }
-    return text;
-}
-
-static PyObject *
-lines_of(PyObject *Py_UNUSED(module), PyObject *given)
-{
-    Py_buffer data;
-    if (PyObject_GetBuffer(given, &data, PyBUF_SIMPLE) < 0) {
-        return NULL;
-    }
-    const char *at = data.buf;
-    const char *end = at + data.len;
-    Py_ssize_t count = line_ends(at, data.len);
-    if (data.len && end[-1] != '\n') {
-        count++;
-    }
-    PyObject *lines = PyList_New(count);
-    if (lines == NULL) {
-        PyBuffer_Release(&data);
-        return NULL;
-    }
-    int ascii = is_ascii(at, data.len);
-    for (Py_ssize_t number = 0; number < count; number++) {
-        const char *stop = memchr(at, '\n', (size_t)(end - at));
-        const char *next = stop == NULL ? end : stop + 1;
-        Py_ssize_t length = (stop == NULL ? end : stop) - at;
-        if (stop != NULL && length && at[length - 1] == '\r') {
-            length--;
-        }
-        PyObject *text = text_from(at, length, ascii, NULL);
-        if (text == NULL) {
-            Py_CLEAR(lines);
-            if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
-                /* Once more, as a whole: the error names a place in the data, not in a line. */
-                PyErr_Clear();
-                Py_XDECREF(PyUnicode_DecodeUTF8(data.buf, data.len, NULL));
-            }
-            break;
-        }
-        PyList_SET_ITEM(lines, number, text);
-        at = next;
-    }
-    PyBuffer_Release(&data);
-    return lines;
-}
 
 /* ------------------------------------------------------------------ pairs */
 
@@ -834,8 +716,6 @@ use_huge_pages(PyObject *Py_UNUSED(module), PyObject *wanted)
 #define FAST(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 
 static PyMethodDef functions[] = {
-    FAST(count_line_ends),
-    {"lines_of", lines_of, METH_O, NULL},
     FAST(add_pairs),
     FAST(add_from),
     FAST(append_pairs),
@@ -856,14 +736,27 @@ static PyMethodDef functions[] = {
     {NULL, NULL, 0, NULL},
 };
 
+int
+add_type(PyObject *module, PyType_Spec *spec)
+{
+    PyObject *type = PyType_FromModuleAndSpec(module, spec, NULL);
+    if (type == NULL) {
+        return -1;
+    }
+    int failed = PyModule_AddType(module, (PyTypeObject *)type);
+    Py_DECREF(type);
+    return failed;
+}
+
 /* To be raised with what these functions take and give; kernel.py has no use for another. */
-#define VERSION 12
+#define VERSION 13
 
 static int
 begin_module(PyObject *made)
 {
     int failed = PyModule_AddIntConstant(made, "VERSION", VERSION) < 0;
-    return failed || add_table_type(made) < 0 || add_pairs_type(made) < 0 || add_maps(made) < 0 ? -1 : 0;
+    failed = failed || add_table_type(made) < 0 || add_pairs_type(made) < 0;
+    return failed || add_lines_of_text(made) < 0 || add_maps(made) < 0 ? -1 : 0;
 }
 
 static PyModuleDef_Slot slots[] = {{Py_mod_exec, begin_module}, {0, NULL}};

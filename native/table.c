@@ -365,6 +365,17 @@ hold_pairs(Table *table, Held *held, PyObject *pairs, Py_ssize_t *done)
     return 1;
 }
 
+/* As PyIter_Next, but without a call into the interpreter's library for each item. */
+static inline PyObject *
+next_of(PyObject *iterator)
+{
+    PyObject *item = Py_TYPE(iterator)->tp_iternext(iterator);
+    if (item == NULL && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_StopIteration)) {
+        PyErr_Clear();
+    }
+    return item;
+}
+
 static PyObject *
 table_add_mapped(Table *table, PyObject *args)
 {
@@ -375,13 +386,14 @@ table_add_mapped(Table *table, PyObject *args)
     Held held = {.count = 0};
     Py_ssize_t calls = 0, done = 0;
     int all = 1;
-    while (all > 0 && (record[0] = PyIter_Next(keys)) != NULL) {
-        if ((record[1] = PyIter_Next(values)) == NULL) {
+    vectorcallfunc call = PyFunction_Check(map) ? PyVectorcall_Function(map) : PyObject_Vectorcall;
+    while (all > 0 && (record[0] = next_of(keys)) != NULL) {
+        if ((record[1] = next_of(values)) == NULL) {
             Py_DECREF(record[0]);
             break;
         }
         done = 0;
-        Py_XSETREF(pairs, PyObject_Vectorcall(map, record, 2, NULL));
+        Py_XSETREF(pairs, call(map, record, 2, NULL));
         Py_DECREF(record[0]);
         Py_DECREF(record[1]);
         all = pairs == NULL || breathe(++calls) < 0 ? -1
@@ -854,11 +866,5 @@ add_table_type(PyObject *module)
         }
         return -1;
     }
-    PyObject *type = PyType_FromModuleAndSpec(module, &spec, NULL);
-    if (type == NULL) {
-        return -1;
-    }
-    int failed = PyModule_AddType(module, (PyTypeObject *)type);
-    Py_DECREF(type);
-    return failed;
+    return add_type(module, &spec);
 }

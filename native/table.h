@@ -189,6 +189,9 @@ void hold(size_t *held_bytes, size_t now);
 /* Add the type Table to the module. -1: an exception. */
 int add_table_type(PyObject *module);
 
+/* Of kernel.c: make a type, and add it to the module. -1: an exception. */
+int add_type(PyObject *module, PyType_Spec *spec);
+
 /* Of kernel.c: called with the number of pairs done, lets others have their turn every so often. -1: an
  * exception, of a signal's handler. */
 int breathe(Py_ssize_t done);

@@ -18,6 +18,7 @@ from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from itertools import chain, islice, repeat
+from operator import length_hint
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +98,66 @@ text_bytes = st.lists(
 @example("\u2028\x0b\x0c\x1c\n".encode())
 def test_lines(data):
     assert outcome_of(kernel.lines_of, data) == outcome_of(kernel.python_lines_of, data)
+
+
+ascii_bytes = st.lists(
+    st.one_of(
+        st.sampled_from([b"\n", b"\r\n", b"\r", b"\0"]),
+        st.builds(
+            lambda letter, count: bytes([letter]) * count + b"\n",
+            st.integers(0, 127),
+            st.one_of(st.integers(0, 34), st.integers(494, 514)),
+        ),
+    ),
+    max_size=20,
+).map(b"".join)
+
+USES_OF_A_LINE = {
+    "drops": lambda line: None,
+    "keeps": lambda line: line,
+    "hashes": hash,
+    "interns": lambda line: sys.intern(line) and None,
+    "adds to": lambda line: line + "!",
+}
+
+
+@only_compiled
+@given(ascii_bytes, st.lists(st.sampled_from([*USES_OF_A_LINE]), min_size=1))
+@example(b"", ["drops"])
+@example(b"long line\nshort\nthe longest one\n\nx", ["drops"])
+@example(b"one\ntwo\nsix\n", ["hashes", "keeps"])
+@example(b"seldom\nrarely\n", ["interns"])
+def test_lines_one_at_a_time_whatever_map_does_with_them(data, names):
+    expected = kernel.python_lines_of(data)
+    uses = [USES_OF_A_LINE[names[at % len(names)]] for at in range(len(expected))]
+    lines, made = loops.AsciiLines(data), []
+    for at, (right, use) in enumerate(zip(expected, uses, strict=True)):
+        assert length_hint(lines) == len(expected) - at
+        line = next(lines)
+        assert line == right
+        made.append(use(line))
+        del line
+    assert (length_hint(lines), [*lines]) == (0, [])
+    assert made == [use(right) for right, use in zip(expected, uses, strict=True)]
+
+
+@only_compiled
+def test_a_line_that_nobody_holds_is_written_again_and_ends_where_it_should():
+    lines = loops.AsciiLines(b"123456.5\n12\n")
+    place = id(next(lines))
+    others = [
+        str(number) * 4 for number in range(10, 99)
+    ]  # one would take the place if it were free
+    line = next(lines)
+    assert (id(line), float(line), int(line)) == (place, 12.0, 12)  # they read up to a zero byte
+    assert line not in others
+
+
+@only_compiled
+@pytest.mark.parametrize("data", ["a\nä".encode(), b"\xff", bytearray(b"a"), "a"])
+def test_only_ascii_bytes_are_read_one_line_at_a_time(data):
+    with pytest.raises((ValueError, TypeError)):
+        loops.AsciiLines(data)
 
 
 @only_compiled
@@ -533,6 +594,7 @@ def test_no_memory_is_kept():
         for _ in range(200):
             kernel.lines_of(b"line of text\r\n\xc3\xa4\n" * 10)
             outcome_of(kernel.lines_of, b"line of text\n\xff" * 10)
+            assert len([*islice(loops.AsciiLines(b"line of text\n" * 10), 5)]) == 5
             loops.append_pairs({}, [(str(n), n) for n in range(100)])
             loops.add_pairs({}, [(str(n), 1 << 80) for n in range(100)] * 2)
 

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from itertools import chain, islice
 from operator import length_hint
 from pathlib import Path
@@ -18,7 +19,7 @@ from map_reduce.errors import InputError, InputUnreadableError, MapReduceError
 from map_reduce.inputs import files
 from map_reduce.inputs.files import files_of, lines_before, texts_of
 from map_reduce.inputs.rows import Lines, PieceAt, kind_of
-from map_reduce.kernel import compiled, count_line_ends
+from map_reduce.kernel import compiled, count_line_ends, lines_of
 from map_reduce.messages.work import (
     HEAVY_S,
     BlockItems,
@@ -46,7 +47,7 @@ class Batch(NamedTuple):
     """Numbers by which records are found again in the split: their keys, if those are numbers."""
 
     keys: Sequence[Any]  # a range, if they are line numbers or indexes
-    values: list[Any]
+    values: Sequence[Any]
     bytes_in: int
     """How many bytes of the split were read up to the end of this batch."""
 
@@ -224,6 +225,59 @@ def _parts(file: BinaryIO) -> Iterator[Batch]:
 # ---------------------------------------------------------------------- text
 
 
+class LinesOnDemand(Sequence[str]):
+    """The lines of ASCII text. The first pass over them is faster than over a list, which is made
+    only for other uses. Needs the compiled part.
+
+    Raises:
+        ValueError: the text is not ASCII.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        assert compiled is not None
+        self._data = data
+        self._unused = [compiled.AsciiLines(data)]
+        self._count = length_hint(self._unused[0])
+
+    @cached_property
+    def _listed(self) -> list[str]:
+        return lines_of(self._data)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[str]:
+        return self._unused.pop() if self._unused else iter(self._listed)
+
+    def __getitem__(self, at: Any) -> Any:
+        return self._listed[at]
+
+
+def _on_demand(data: bytes) -> LinesOnDemand | None:
+    try:
+        return LinesOnDemand(data)
+    except ValueError:
+        return None
+
+
+def _records(
+    lines: Lines, pieces: Iterable[PieceAt], number: int
+) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
+    """Do what :meth:`RecordKind.read` does."""
+    if compiled is None or not lines.is_plain or lines.format.rows.kind:
+        yield from kind_of(lines.format).read(lines, pieces, number)
+        return
+    for data, bytes_in in lines.whole(pieces):
+        some: Sequence[Any]
+        if (on_demand := _on_demand(data)) is None:
+            some = lines.decoded(data)
+        else:
+            some = on_demand
+            lines.pass_over(data)
+        yield range(number, number + len(some)), some, bytes_in
+        number += len(some)
+
+
 def _of_files(
     splits: Iterable[FileText], position: int, keep_bad: bool, may_retry: bool
 ) -> Iterator[Batch]:
@@ -238,8 +292,8 @@ def _of_files(
                 if text is None:
                     break
                 path, next_line, begun = text.path, text.first_line, True
-                kind, lines = kind_of(text.format), text.lines(keep_bad=keep_bad)
-                for numbers, records, bytes_in in kind.read(lines, text.pieces, text.first_line):
+                lines = text.lines(keep_bad=keep_bad)
+                for numbers, records, bytes_in in _records(lines, text.pieces, text.first_line):
                     positions = range(position, position + len(records))
                     read = bytes_before + bytes_in
                     yield _batch(positions, numbers, records, read, path, split.format)
@@ -264,7 +318,7 @@ def _of_files(
 def _batch(
     positions: range,
     numbers: Sequence[int],
-    records: list[Any],
+    records: Sequence[Any],
     bytes_in: int,
     path: str,
     format: TextFormat,
@@ -282,10 +336,9 @@ def _misleads(split: FileText) -> bool:
 
 def _of_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
     position = split.first_line
-    kind = kind_of(split.format)
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0) as file:
-        for numbers, records, bytes_in in kind.read(lines, _pieces(file), position):
+        for numbers, records, bytes_in in _records(lines, _pieces(file), position):
             positions = range(position, position + len(records))
             yield _batch(positions, numbers, records, bytes_in, split.path, split.format)
             position = positions.stop
@@ -312,7 +365,7 @@ def may_pass(error: MapReduceError) -> bool:
 # ----------------------------------------------------------------------
 # Tracks which records of its split an attempt maps, and gives some back for other attempts.
 #
-# The mapping thread takes records from a list iterator. If the records are slow
+# The mapping thread takes records from an iterator in C. If the records are slow
 # (``jobs/scheduler.py``), the watching thread can *give back* those that have not begun: it
 # takes all that are left from the same iterator, in one call into C code that nothing can
 # interrupt. So each record is taken by exactly one of the two threads, and the records given back

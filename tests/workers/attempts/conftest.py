@@ -11,7 +11,7 @@ from map_reduce.inputs import rows
 from map_reduce.workers import calling as map_side
 from map_reduce.workers import keys as groups
 from map_reduce.workers import partitions as partitioned
-from map_reduce.workers import shortcuts, spilling
+from map_reduce.workers import reading, shortcuts, spilling
 from map_reduce.workers import shortcuts as pair_sides
 from map_reduce.workers import shortcuts as summing
 
@@ -41,5 +41,6 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
         if request.param == "python":
             for module in (groups, map_side, pair_sides, partitioned, shortcuts, summing, spilling):
                 patch.setattr(module, "compiled", None)
+            patch.setattr(reading, "_on_demand", lambda data: None)
             patch.setattr(rows, "lines_of", kernel.python_lines_of)
         yield

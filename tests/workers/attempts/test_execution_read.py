@@ -287,7 +287,7 @@ def test_a_file_that_changes_while_it_is_read(
         path.write_bytes(b"a\nb\n")
         os.utime(path, ns=(1, 1))
         batches = batches_of(file_split(path), None)
-        assert next(batches).values == ["a"]
+        assert [*next(batches).values] == ["a"]
         path.write_bytes(change)
         with pytest.raises(InputChangedError):
             list(batches)

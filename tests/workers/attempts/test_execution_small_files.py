@@ -140,8 +140,8 @@ def test_each_file_is_looked_at_and_named(
 
 def test_a_file_that_changes_while_it_is_read(three: list[Path]) -> None:
     batches = batches_of(split_of(three), None)
-    assert next(batches).values == ["one", "two"]
-    assert next(batches).values == ["three", "four"]
+    assert [*next(batches).values] == ["one", "two"]
+    assert [*next(batches).values] == ["three", "four"]
     grown(three[1])
     with pytest.raises(InputChangedError, match=r"b\.txt has changed"):
         list(batches)

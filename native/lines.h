@@ -1,0 +1,16 @@
+/* The lines of a text: all in a list, or one at a time for map.
+ *
+ * A short map function takes little longer than it takes to make its line, keep it in a list, and free it. So ASCII
+ * text can be read through an iterator that makes each line when it is wanted. Mostly map does not keep the line.
+ * Then the iterator is its only owner, and writes the next line of about that length into the same object.
+ */
+
+#ifndef MAP_REDUCE_LINES_H
+#define MAP_REDUCE_LINES_H
+
+#include "pickles.h"
+
+/* Add count_line_ends, lines_of and the type AsciiLines to the module. -1: an exception. */
+int add_lines_of_text(PyObject *module);
+
+#endif
