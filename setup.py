@@ -6,7 +6,7 @@ headers, the package is installed without it, and does the same in Python (map_r
 
 from setuptools import Extension, setup
 
-PARTS = ("dicts", "lines", "maps", "pairs", "pickles", "table")
+PARTS = ("dicts", "lines", "lookup", "maps", "pairs", "pickles", "table")
 
 setup(
     ext_modules=[

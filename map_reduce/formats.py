@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from importlib.util import find_spec
 from typing import Any, Protocol
 
 from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened
@@ -42,8 +41,11 @@ def check_format(format: str, among: tuple[str, ...] = FORMATS) -> None:
         if form == "parquet":
             raise ConfigError("Parquet files are already compressed: save results as 'parquet'")
         packer(packing)
-    if form == "parquet" and find_spec("pyarrow") is None:
-        raise ConfigError("to save Parquet files, run pip install 'map-reduce[parquet]'")
+    if form == "parquet":
+        from importlib.util import find_spec  # late: few jobs need it
+
+        if find_spec("pyarrow") is None:
+            raise ConfigError("to save Parquet files, run pip install 'map-reduce[parquet]'")
 
 
 def split_format(format: str) -> tuple[str, str]:

@@ -219,6 +219,10 @@ class Compiled(Protocol):
     Table: CompiledTableType
     Pairs: Callable[[], CompiledPairs]
 
+    Lookup: type[Any]
+    """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for so many results in pickled
+    ``(keys, values)`` (``native/lookup.h``). Raises ValueError if they are not of that kind."""
+
     def AsciiLines(self, data: bytes, /) -> Iterator[str]:
         """Return an iterator over what :func:`lines_of` returns, which knows how many are left
         (``native/lines.h``). Raises ValueError if the text is not ASCII."""

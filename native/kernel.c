@@ -11,6 +11,7 @@
 
 #include "dicts.h"
 #include "lines.h"
+#include "lookup.h"
 #include "maps.h"
 #include "pairs.h"
 #ifdef __GLIBC__
@@ -755,7 +756,7 @@ static int
 begin_module(PyObject *made)
 {
     int failed = PyModule_AddIntConstant(made, "VERSION", VERSION) < 0;
-    failed = failed || add_table_type(made) < 0 || add_pairs_type(made) < 0;
+    failed = failed || add_table_type(made) < 0 || add_pairs_type(made) < 0 || add_lookup_type(made) < 0;
     return failed || add_lines_of_text(made) < 0 || add_maps(made) < 0 ? -1 : 0;
 }
 

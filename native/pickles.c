@@ -22,6 +22,12 @@ number_at(const char *at, int bytes)
     return number;
 }
 
+int
+is_nested(const char *item)
+{
+    return *item == MARK || *item == EMPTY_LIST;
+}
+
 /* Where the items of a tuple or list begin. */
 static const char *
 first_within(const char *item)
@@ -77,7 +83,7 @@ bytes_of_nested(const char *item, const char *end, int depth)
     const char *at = first_within(item);
     while (at < end && !is_end_within(at)) {
         size_t bytes = 0;
-        if (*at == MARK || *at == EMPTY_LIST) {
+        if (is_nested(at)) {
             bytes = bytes_of_nested(at, end, depth + 1);
         }
         else if (item_at(at, end, &bytes) == NO_ITEM) {

@@ -73,6 +73,9 @@ int item_at(const char *at, const char *end, size_t *bytes);
 /* Of what is known to be an item. */
 size_t bytes_of_item(const char *item);
 
+/* Whether it is a tuple or a list. */
+int is_nested(const char *item);
+
 /* Of one that is an int. */
 int64_t int_of_item(const char *item);
 

@@ -30,7 +30,7 @@ OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
     *("hashlib", "_hashlib", "secrets", "hmac", "json", "statistics", "fractions", "sysconfig"),
     *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle"),
-    *("logging", "dataclasses", "string", "mmap"),
+    *("logging", "dataclasses", "string", "mmap", "socket", "subprocess", "selectors"),
     *(
         "map_reduce.reducers",
         "map_reduce.transport.pyro",
@@ -51,7 +51,7 @@ OF_NO_USE = {
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
     OF_NO_USE |= {"tempfile", "shutil"}
 
-MODULES_MAX = 84
+MODULES_MAX = 85
 """How many modules of this library a small job loads. One that only few jobs need can be loaded
 late: see ``map_reduce/late.py``."""
 
@@ -94,9 +94,10 @@ with ServerInterface(quiet=True, slots=1) as server:
     print(*server.startup([0], loaded, lambda name, ones: 1).result(60))
 """
 
-OF_FEW_JOBS = {"cloudpickle", "map_reduce.pickling.pickler", "logging"}
+OF_FEW_JOBS = {"socket", "cloudpickle", "map_reduce.pickling.pickler", "logging"}
 
 TOO_EARLY = {"typing", "inspect", "dataclasses", "logging", "pathlib", "tempfile", "msgspec"}
+TOO_EARLY |= {"socket", "subprocess"}
 
 
 def loaded_by(script: str) -> set[str]:

@@ -6,6 +6,7 @@ They have small data inline, files by their paths, and everything else as blocks
 from __future__ import annotations
 
 import itertools
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -64,8 +65,8 @@ def lasting(items: Iterable[Any]) -> Iterator[Any]:
 #
 # The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
 # ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the input's
-# length is known, the chunks have equal sizes; otherwise each has twice the items of the previous
-# one. The cut never changes the result, only the time.
+# length is known, the chunks have equal sizes, but for the last ones (``LAST_SHARES``); otherwise
+# each has twice the items of the previous one. The cut never changes the result, only the time.
 #
 # A few small items are one task, which also reduces: usually it is over before a second task could
 # begin. If not, it gives items back, and others map them (``jobs/scheduler.py``).
@@ -84,8 +85,32 @@ CHUNK_BYTES_TARGET = 4 << 20
 CHUNK_BYTES_MAX = 64 << 20
 """A larger chunk is halved, down to single items."""
 
+LAST_SHARES = (4, 2, 1)
+"""Slots never work at the same speed, so some wait while others map their last split. To shorten
+that wait, each slot's last two splits are a half and a quarter as long as the others."""
+
 _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
+
+
+def last_shares(pieces: int, slots: int) -> list[int]:
+    """Return the relative sizes of about so many last splits of a job, so that all slots end at
+    about the same time."""
+    rounds = round(pieces / slots)
+    if slots == 1 or rounds < 2:
+        return [1] * pieces
+    usual, *shorter = LAST_SHARES
+    return [share for share in [usual] * (rounds - 1) + shorter for _ in range(slots)]
+
+
+def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
+    """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
+    have fewer."""
+    chunks = max(1, min(slots * TASKS_PER_SLOT, length // items_per_chunk))
+    shares = last_shares(chunks, slots)
+    if length < items_per_chunk * sum(shares):
+        shares = [1] * chunks
+    return [share * -(-length // sum(shares)) for share in shares]
 
 
 def item_chunks(
@@ -103,12 +128,11 @@ def item_chunks(
         Exception: any exception that the user's iterable raises.
     """
     take = _taking(items)
-    grows = items.length is None
     few = FEW_CHUNKS * items_per_chunk
-    size = items_per_chunk
+    sizes = [items_per_chunk]
     if items.length is not None:
-        chunks = max(1, min(slots * TASKS_PER_SLOT, items.length // items_per_chunk))
-        size = -(-items.length // chunks)
+        sizes = chunk_sizes(items.length, slots, items_per_chunk)
+    size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
     while batch := take(max(items_per_chunk, min(size, fitting))):
@@ -120,8 +144,7 @@ def item_chunks(
             yield chunk
         index += len(batch)
         fitting = CHUNK_BYTES_TARGET * index // data_bytes
-        if grows:
-            size = min(2 * size, fitting)
+        size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
 
 
 def _with_more(

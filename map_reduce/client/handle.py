@@ -592,9 +592,9 @@ class JobHandle(InRing):
     def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
         """Wait for the end of the job, and return its results for the functions of later jobs.
 
-        In the workers it is the dict of :meth:`result`; here it is a mapping that you can read. If
-        keys and values are text and numbers, this script does not make the dict and pickle it
-        again, unless it reads them. Raises as :meth:`stream`.
+        It is a mapping to read, here and in the workers; ``dict()`` makes a dict of it. If keys and
+        values are text and numbers, it is far smaller than a dict, and quicker to send. Raises as
+        :meth:`stream`.
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from map_reduce.client.cutting import last_shares
 from map_reduce.client.inputs import FileInput
 from map_reduce.errors import InputChangedError, InputError
 from map_reduce.inputs.files import (
@@ -67,10 +68,6 @@ SPLIT_BYTES_MAX = 64 << 20
 FAR_SPLIT_BYTES_MIN = 8 << 20
 """For a file at an address. Counting its lines means fetching it twice, so only larger files are
 cut, and only if there are few files."""
-
-LAST_SHARES = (4, 2, 1)
-"""Slots never work at the same speed, so some wait while others map their last split. To shorten
-that wait, each slot's last two splits are a half and a quarter as long as the others."""
 
 SCANNED_PARTS_MAX = 8
 """For a compressed file or an array: the process that reads the last part has to read all of it."""
@@ -169,7 +166,7 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                     if stamp is None:
                         processes = min(processes, whole.end // FAR_SPLIT_BYTES_MIN)
                     is_last = number == len(files.paths) and stamp is not None
-                    shares = _last_shares(pieces, slots) if is_last else [1] * pieces
+                    shares = last_shares(pieces, slots) if is_last else [1] * pieces
                     splits += _parts(whole, file, shares, numbered=numbered, processes=processes)
                 elif whole.end or not kind.unit:
                     splits.append(whole)
@@ -180,16 +177,6 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
             unread.append(UnreadFile(files.name_of(path), str(error)))
     found = _combined(splits, wanted, slots)
     return FilePlan(found, tuple(stamps.values()), total_bytes, tuple(unread))
-
-
-def _last_shares(pieces: int, slots: int) -> list[int]:
-    """Return the relative sizes of about so many parts of a job's last file, so that all slots end
-    at about the same time."""
-    rounds = round(pieces / slots)
-    if slots == 1 or rounds < 2:
-        return [1] * pieces
-    usual, *shorter = LAST_SHARES
-    return [share for share in [usual] * (rounds - 1) + shorter for _ in range(slots)]
 
 
 @contextlib.contextmanager

@@ -298,7 +298,7 @@ class Pickler(pickle.Pickler):
         owner, name = method.__self__, method.__name__
         if isinstance(owner, types.ModuleType):
             return _replaced(method) or NotImplemented
-        if type(owner) is Broadcast:  # which arrives as a dict, with other methods
+        if Broadcast in type(owner).__mro__:  # it arrives as another class, with other methods
             return getattr, (owner, name)
         if owner is None or isinstance(owner, type):
             return NotImplemented

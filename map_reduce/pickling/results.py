@@ -7,9 +7,12 @@ code puts plain ones straight into a dict; pickle reads all others.
 from __future__ import annotations
 
 import io
+import os
 import pickle
 import threading
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
+from contextlib import suppress
+from functools import cache
 from typing import Any, BinaryIO
 
 from map_reduce.errors import BadKeyError, UserCodeError
@@ -97,8 +100,9 @@ def _take_ready(results: dict[Any, Any], file: BinaryIO) -> None:
 # Results on their way to the functions of later jobs.
 #
 # The script holds the bytes that the reduce tasks have written, and sends them with the functions.
-# Only the workers make a dict of them. If the script reads the results, it makes the dict, too.
-# From then on that dict is sent, because the script can have changed its values.
+# Workers look keys up in these bytes if they can (``native/lookup.h``), and otherwise make a dict.
+# If the script reads the results, it makes the dict. From then on that dict is sent, because the
+# script can have changed its values.
 #
 # This is only for plain results. Objects have to be pickled anew: their bytes hold their classes,
 # and the globals that these use, as they were in the earlier job.
@@ -108,6 +112,7 @@ Parts = Sequence[tuple[bytes, int]]
 """The bytes of each task's results, and how many results they are."""
 
 _HEAD = pickle.PROTO + b"\x05" + pickle.FRAME
+_SEED_BYTES = 16
 _BODY_AT = len(_HEAD) + 8
 _PLAIN_BEGINNINGS = (pickle.EMPTY_LIST + pickle.MARK, pickle.EMPTY_LIST * 2)
 
@@ -122,15 +127,16 @@ def are_plain(data: bytes) -> bool:
 
 
 def dict_from(parts: Parts, job_id: str, load_next: LoadNext = pickle.load) -> dict[Any, Any]:
-    """Do what :func:`dict_in` does. The pickle of a broadcast calls this function."""
+    """Do what :func:`dict_in` does."""
     return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
 
 
 class Broadcast(Mapping[Any, Any]):
-    """The plain results of a job, as a mapping that becomes a dict when it is unpickled."""
+    """The plain results of a job, as a mapping that is quick to pickle."""
 
     def __init__(self, parts: Parts, job_id: str) -> None:
-        self._held: Parts | dict[Any, Any] = parts
+        whole = b"".join(data for data, _ in parts), sum(records for _, records in parts)
+        self._held: Parts | dict[Any, Any] = [whole]
         self._job_id = job_id
         self._lock = threading.Lock()
 
@@ -164,4 +170,26 @@ class Broadcast(Mapping[Any, Any]):
         held = self._held
         if isinstance(held, dict):
             return dict, (), None, None, iter(held.items())
-        return dict_from, (held, self._job_id)
+        return arrived, (held, self._job_id)
+
+
+def arrived(parts: Parts, job_id: str) -> Mapping[Any, Any]:
+    """Return the results in the form that is fastest here. The pickle of a broadcast calls this."""
+    if compiled is not None:
+        with suppress(ValueError):
+            return _indexed()(parts, job_id)
+    return dict_from(parts, job_id)
+
+
+@cache
+def _indexed() -> Callable[[Parts, str], Broadcast]:
+    assert compiled is not None
+    lookup: Any = compiled.Lookup
+
+    class IndexedBroadcast(lookup, Broadcast):  # type: ignore[misc]
+        """A broadcast that makes its dict only for other uses than looking up a str or an int."""
+
+        def __new__(cls, parts: Parts, job_id: str) -> Any:
+            return lookup.__new__(cls, *parts[0], os.urandom(_SEED_BYTES))
+
+    return IndexedBroadcast

@@ -11,7 +11,6 @@ import errno
 import ipaddress
 import queue
 import random
-import socket
 import threading
 import time
 from collections import deque
@@ -314,6 +313,8 @@ class _Answer:
 
 def ask_the_system(host: str) -> tuple[str, ...]:
     """The addresses of a name, in the system's order. Raises OSError. Can take long."""
+    import socket  # late: a node in a script has no network
+
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in found))
 
@@ -390,6 +391,8 @@ def is_ip_address(host: str) -> bool:
 
 def is_own_address(address: str) -> bool:
     """Whether this machine can listen at the address; nothing is sent."""
+    import socket  # late: see ask_the_system
+
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -12,15 +12,15 @@ from __future__ import annotations
 import contextlib
 import os
 import select
-import socket
-import subprocess
 import sys
 from collections.abc import Mapping
 
 from map_reduce.environment import import_path, looks_secret
+from map_reduce.workers.sockets import message_pair
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
+    from subprocess import Popen
     from typing import Any
 
 HAS_TEMPLATES = sys.platform.startswith("linux")
@@ -28,6 +28,9 @@ HAS_TEMPLATES = sys.platform.startswith("linux")
 macOS, system libraries start threads of their own."""
 
 END_WAIT_S = 5.0
+
+_STANDARD_STREAMS = 3
+_SIGKILL = 9
 
 _PATH_VARIABLE = "MAP_REDUCE_WORKER_PATH"
 
@@ -88,6 +91,10 @@ def environment_for(
     }
 
 
+def _command(module: str, given: tuple[int, ...]) -> list[str]:
+    return [sys.executable, "-c", _BOOT.replace("{module}", module), *map(str, given)]
+
+
 def start_interpreter(
     module: str,
     given: tuple[int, ...],
@@ -95,16 +102,17 @@ def start_interpreter(
     environment: Mapping[str, str],
     arguments: tuple[str, ...] = (),
     as_user: Mapping[str, Any] = {},
-) -> subprocess.Popen[bytes]:
+) -> Popen[bytes]:
     """Run ``main()`` of a module of this package in its own session, with the descriptors
     ``given``. Its output and errors go to a file.
 
     Raises:
         OSError: the interpreter cannot be started.
     """
-    boot = _BOOT.replace("{module}", module)
+    import subprocess  # late: see Spawned
+
     return subprocess.Popen(
-        [sys.executable, "-c", boot, *map(str, given), *arguments],
+        [*_command(module, given), *arguments],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -113,6 +121,76 @@ def start_interpreter(
         start_new_session=True,
         **as_user,
     )
+
+
+class Spawned:
+    """What :func:`start_interpreter` returns, as far as a template needs it, but without
+    :mod:`subprocess`: importing that would delay the template by a tenth of its start.
+
+    Raises:
+        OSError: the interpreter cannot be started.
+        NotImplementedError: this Python cannot start a session in this way.
+    """
+
+    def __init__(
+        self, module: str, given: tuple[int, ...], output: int, environment: Mapping[str, str]
+    ) -> None:
+        if min(*given, output) < _STANDARD_STREAMS:
+            raise NotImplementedError("the script has closed a standard stream")
+        opened = _open_descriptors()
+        # Copies can be inherited. They get free numbers, so that none replaces another.
+        numbers = range(_STANDARD_STREAMS, _STANDARD_STREAMS + len(opened) + len(given))
+        copies = [number for number in numbers if number not in opened][: len(given)]
+        actions: list[tuple[Any, ...]] = [
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDWR, 0),
+            (os.POSIX_SPAWN_DUP2, output, 1),
+            (os.POSIX_SPAWN_DUP2, output, 2),
+            *((os.POSIX_SPAWN_DUP2, *pair) for pair in zip(given, copies, strict=True)),
+            *((os.POSIX_SPAWN_CLOSE, number) for number in opened if number >= _STANDARD_STREAMS),
+        ]
+        command = _command(module, tuple(copies))
+        self.pid = os.posix_spawn(
+            sys.executable, command, environment, file_actions=actions, setsid=True
+        )
+        self._status: int | None = None
+
+    def poll(self) -> int | None:
+        """Return the exit status if the process has ended, as in ``Popen.returncode``."""
+        return self._reap(os.WNOHANG)
+
+    def wait(self) -> int | None:
+        return self._reap(0)
+
+    def kill(self) -> None:
+        if self.poll() is None:  # until it is reaped, the number is its own
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, _SIGKILL)
+
+    def _reap(self, options: int) -> int | None:
+        if self._status is None:
+            try:
+                pid, status = os.waitpid(self.pid, options)
+            except ChildProcessError:  # the script ignores SIGCHLD, or has reaped it
+                pid, status = self.pid, 0
+            if pid:
+                self._status = os.waitstatus_to_exitcode(status)
+        return self._status
+
+
+def _open_descriptors() -> set[int]:
+    try:
+        return set(map(int, os.listdir("/proc/self/fd")))
+    except FileNotFoundError:
+        raise NotImplementedError("there is no /proc") from None
+
+
+def _start_template(
+    given: tuple[int, ...], output: int, environment: Mapping[str, str], as_user: Mapping[str, Any]
+) -> Spawned | Popen[bytes]:
+    if not as_user:
+        with contextlib.suppress(NotImplementedError, OSError):  # the other way says why
+            return Spawned("template_process", given, output, environment)
+    return start_interpreter("template_process", given, output, environment, as_user=as_user)
 
 
 def _unnamed_file() -> int:
@@ -149,7 +227,7 @@ class Beginning:
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
             self.errors = _unnamed_file()
             undo.callback(os.close, self.errors)
-            self.requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self.requests, theirs = message_pair()
             undo.callback(self.requests.close)
             given.callback(theirs.close)
             self.requests.setblocking(False)
@@ -157,9 +235,7 @@ class Beginning:
             given.callback(os.close, lifeline)
             undo.callback(os.close, ours)
             ends = theirs.fileno(), lifeline
-            self.process = start_interpreter(
-                "template_process", ends, self.errors, environment, as_user=as_user
-            )
+            self.process = _start_template(ends, self.errors, environment, as_user)
             self._undo = undo.pop_all()
 
     def is_like(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from map_reduce import reducers
 from map_reduce.counters import Begun, PerTask, nothing_more
@@ -33,7 +33,7 @@ class LoadedFunctions(NamedTuple):
     sorts: bool = False
 
 
-def load_functions(pickled: bytes, memory_mb_max: int = 0) -> LoadedFunctions:
+def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:
     """Unpickle (map, reduce, combine or None, sorts, sort_values, save_as).
 
     Args:
@@ -46,6 +46,9 @@ def load_functions(pickled: bytes, memory_mb_max: int = 0) -> LoadedFunctions:
     try:
         loaded = load(pickled, "the functions of the job")
     except FunctionError as error:
+        if not isinstance(pickled, bytes):
+            pickled.seek(0)
+            pickled = pickled.read(SEARCHED_BYTES_MAX)
         name = arrival.variable_at_fault(pickled) if len(pickled) < SEARCHED_BYTES_MAX else ""
         if not name:
             raise
@@ -79,8 +82,10 @@ def start_job(order: StartAttempt, pickled: Path | None) -> LoadedFunctions:
         FunctionError: the functions do not unpickle.
         OSError: the file cannot be read.
     """
-    data = order.functions.inline if pickled is None else pickled.read_bytes()
-    return load_functions(data, order.memory_mb_max)
+    if pickled is None:
+        return load_functions(order.functions.inline, order.memory_mb_max)
+    with open(pickled, "rb") as file:  # so that large data is in memory only once
+        return load_functions(file, order.memory_mb_max)
 
 
 def prepared(

@@ -9,7 +9,6 @@ import functools
 import io
 import os
 import re
-import socket
 import sys
 import time
 from collections import deque
@@ -34,6 +33,7 @@ from map_reduce.messages.work import (
     WrittenLine,
 )
 from map_reduce.tuples import NamedTuple
+from map_reduce.workers.sockets import Socket
 
 Made = Path | bytes | None
 """An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;
@@ -299,7 +299,7 @@ class FrameReader(Generic[T]):
         self._decoder = decoder
         self._buffer = bytearray()
 
-    def receive(self, sock: socket.socket) -> bool:
+    def receive(self, sock: Socket) -> bool:
         """Read from ``sock``, and wait only as long as it does. Returns False at its end.
 
         Raises:

@@ -20,7 +20,6 @@ import os
 import pickle
 import select
 import signal
-import socket
 import sys
 import threading
 import time
@@ -86,6 +85,7 @@ from map_reduce.workers.port import (
     written_bytes,
 )
 from map_reduce.workers.reading import LOOK_AFTER_S
+from map_reduce.workers.sockets import Socket
 from map_reduce.workers.telling import Note, Noted, escaped, sendable
 
 FIRST_LOOK_S = 1.5 * LOOK_AFTER_S
@@ -109,7 +109,7 @@ _READER = worker_side()
 class NodeConnection:
     """The worker's end of the socket. User code can close it or fork with it."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: Socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
         self._identity = identity_of(self._number)
@@ -504,7 +504,7 @@ def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
     die_with(lifeline)
     _volunteer()
     confine(orders.limits)
-    sock = socket.socket(fileno=connection)
+    sock = Socket(fileno=connection)
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
     worker = WorkerProcess(NodeConnection(sock), orders.node, orders.limits)

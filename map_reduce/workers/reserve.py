@@ -45,7 +45,6 @@ import math
 import os
 import select
 import signal
-import socket
 import sys
 import threading
 import time
@@ -94,6 +93,7 @@ from map_reduce.workers.port import (
     daemon_side,
     framed,
 )
+from map_reduce.workers.sockets import Socket, message_pair, send_descriptors, stream_pair
 
 BIRTH_WAIT_S = 20.0
 IMPORT_WAIT_S = 600.0
@@ -185,11 +185,11 @@ class Template:
         Raises:
             OSError: the template has ended, or has too many requests.
         """
-        handle, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with contextlib.ExitStack() as undo, theirs:
+        handle, theirs = message_pair()
+        with contextlib.ExitStack() as undo, contextlib.closing(theirs):
             undo.callback(handle.close)
             given = [theirs.fileno(), connection, lifeline, errors]
-            socket.send_fds(self._requests, [FORK], given)
+            send_descriptors(self._requests, FORK, given)
             undo.pop_all()
         return Forked(self, handle)
 
@@ -221,7 +221,7 @@ def _installed_at() -> tuple[int, ...]:
 class Forked:
     """A worker process requested from a template (a :class:`.Process`). Used by one thread."""
 
-    def __init__(self, template: Template, handle: socket.socket) -> None:
+    def __init__(self, template: Template, handle: Socket) -> None:
         self._template = template
         self._handle = handle
         handle.setblocking(False)
@@ -707,7 +707,7 @@ class Child:
         self._outgoing = bytearray()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
             self._written = undo.enter_context(unnamed_file(births.launch.scratch))
-            self.socket, theirs = socket.socketpair()
+            self.socket, theirs = stream_pair()
             undo.callback(self.socket.close)
             given.callback(theirs.close)
             lifeline, self._lifeline = os.pipe()
@@ -893,7 +893,8 @@ not while several slots are at work and none is free: it would only slow them do
 
 BREATH_S = 0.005
 """After a slot has returned a process, the next one is started this much later. The client has its
-answer by then, and a script may be over."""
+answer by then, and a script may be over. If all slots were at work, the pause is ``REST_S``: their
+job probably has more for them."""
 
 
 class Reserve:
@@ -917,7 +918,7 @@ class Reserve:
         self._leaving: list[Child] = []
         self._in_use: set[Child] = set()
         self._clean_wanted = clean
-        self._coming = 0  # clean ones that the thread is about to start
+        self._coming = 0  # clean ones that some thread is about to start
         self._refill_s = 0.0  # when to start clean ones if some are missing
         self._taken_s = -math.inf  # when the last clean one was taken
         self._closing = False
@@ -971,17 +972,24 @@ class Reserve:
 
     def has_ended(self, child: Child) -> None:
         """Note that a slot has no process any more."""
+        pause_s = REST_S if self._is_full() else BREATH_S
         self._in_use.discard(child)
-        self._refill_s = max(self._refill_s, time.monotonic() + BREATH_S)
+        self._refill_s = max(self._refill_s, time.monotonic() + pause_s)
         self._changed.notify()
 
     # -------------------------------------------------------------- for the pool
 
     def expect(self, processes: int) -> None:
-        """Prepare for this many processes in use soon."""
-        self._clean_wanted = max(self._clean_wanted, processes)
-        self._refill_s = 0.0
-        self._changed.notify()
+        """Prepare for this many processes in use soon. Call without the lock.
+
+        The caller's thread requests them: it is about to pickle, and until it has done that, the
+        reserve's thread would wait for the interpreter's lock.
+        """
+        with self._changed:
+            self._clean_wanted = max(self._clean_wanted, processes)
+            self._refill_s = 0.0
+            missing = self._take_missing()
+        self._start_clean(missing)
 
     def end_job(self, job_id: str) -> None:
         """End the processes of a job that is over. Those in use end when they are given back."""
@@ -1076,18 +1084,15 @@ class Reserve:
                 if not (self._closing or self._leaving):
                     self._changed.wait(self._pause_s())
                 closing = self._closing
+                if closing:
+                    self._arrived.wait_for(lambda: not self._coming)
                 leaving = self._take_leaving()
-                if not closing and time.monotonic() >= self._refill_at_s():
-                    self._coming = max(0, self._clean_wanted - len(self._clean))
-                    self._refill_s = math.inf
+                missing = self._take_missing()
             try:
                 for child in leaving:
                     child.kill()
-                self._start_clean()
             finally:
-                with self._arrived:
-                    self._coming = 0
-                    self._arrived.notify_all()
+                self._start_clean(missing)
             for child in leaving:
                 child.end()
 
@@ -1101,7 +1106,20 @@ class Reserve:
 
     def _refill_at_s(self) -> float:
         """When to start clean processes if some are missing."""
-        return math.inf if len(self._in_use) >= max(2, self._slots) else self._refill_s
+        return math.inf if self._is_full() else self._refill_s
+
+    def _is_full(self) -> bool:
+        """Whether several slots are at work, and none is free."""
+        return len(self._in_use) >= max(2, self._slots)
+
+    def _take_missing(self) -> int:
+        """The number of clean processes to start now; :meth:`_start_clean` must follow."""
+        if self._closing or time.monotonic() < self._refill_at_s():
+            return 0
+        missing = max(0, self._clean_wanted - len(self._clean) - self._coming)
+        self._coming += missing
+        self._refill_s = math.inf
+        return missing
 
     def _idle_until_s(self) -> float:
         """When the next process will have waited too long for its job."""
@@ -1116,16 +1134,18 @@ class Reserve:
             leaving.append(self._of_jobs.pop(0))
         return leaving
 
-    def _start_clean(self) -> None:
-        while self._coming:
-            if self._in_use and is_crowded(self._room):
-                return
-            try:
+    def _start_clean(self, missing: int) -> None:
+        """Start what :meth:`_take_missing` has returned. Call without the lock."""
+        try:
+            while missing and not (self._in_use and is_crowded(self._room)):
                 child = Child(self._births)
-            except OSError as error:  # an attempt that cannot start one reports it
-                _log.info("no spare worker process could be started: %s", error)
-                return
+                with self._arrived:
+                    self._clean.append(child)
+                    self._coming, missing = self._coming - 1, missing - 1
+                    self._arrived.notify_all()
+        except OSError as error:  # an attempt that cannot start one reports it
+            _log.info("no spare worker process could be started: %s", error)
+        finally:
             with self._arrived:
-                self._clean.append(child)
-                self._coming -= 1
+                self._coming -= missing
                 self._arrived.notify_all()

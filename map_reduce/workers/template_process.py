@@ -27,7 +27,6 @@ import importlib
 import os
 import select
 import signal
-import socket
 import sys
 import time
 from collections.abc import Sequence
@@ -53,6 +52,7 @@ from map_reduce.workers.launch import (
 )
 from map_reduce.workers.memory import Warden, greediest_of
 from map_reduce.workers.process import LaunchOptions, die_with, rehearse, work
+from map_reduce.workers.sockets import Socket, receive_descriptors
 
 FORK_WELL = frozenset({"jemalloc_bg_thd"})
 """Names of threads whose library prepares for forks, and starts them again if needed."""
@@ -133,7 +133,7 @@ their pool gives them up."""
 class _Worker:
     """A forked worker, until it is reaped and its slot has closed its handle."""
 
-    def __init__(self, pid: int, handle: socket.socket) -> None:
+    def __init__(self, pid: int, handle: Socket) -> None:
         self.handle = handle
         self.greedy: tuple[int, ...] = ()
         self._pid = pid  # 0 once it is reaped
@@ -188,7 +188,7 @@ class TemplateProcess:
 
     def __init__(
         self,
-        requests: socket.socket,
+        requests: Socket,
         lifeline: int,
         orders: LaunchOptions,
         *,
@@ -260,14 +260,12 @@ class TemplateProcess:
 
     def _take_request(self) -> bool:
         """Fork a worker if one is requested. Returns False if the node has closed its end."""
-        said, given, _, _ = socket.recv_fds(
-            self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK, socket.MSG_CMSG_CLOEXEC
-        )
+        said, given = receive_descriptors(self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK)
         if said != FORK:
             return False
         if len(os.listdir("/proc/self/task")) > 1:
             _end_unless_alone()
-        handle = socket.socket(fileno=given[0])
+        handle = Socket(fileno=given[0])
         handle.setblocking(False)
         if not _hears_nothing(handle) or not self._fork(handle, *given[1:]):
             handle.close()
@@ -275,7 +273,7 @@ class TemplateProcess:
             os.close(descriptor)
         return True
 
-    def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
+    def _fork(self, handle: Socket, connection: int, lifeline: int, errors: int) -> bool:
         try:
             pid = os.fork()
         except OSError as error:
@@ -291,9 +289,7 @@ class TemplateProcess:
         self._poller.register(handle, select.POLLIN)
         return True
 
-    def _be_a_worker(
-        self, handle: socket.socket, connection: int, lifeline: int, errors: int
-    ) -> NoReturn:
+    def _be_a_worker(self, handle: Socket, connection: int, lifeline: int, errors: int) -> NoReturn:
         """In the fork: close everything of the template, and start as a worker."""
         try:
             signal.set_wakeup_fd(-1)
@@ -330,7 +326,7 @@ class TemplateProcess:
                 self._reaped += 1
 
 
-def _hears_nothing(handle: socket.socket) -> bool:
+def _hears_nothing(handle: Socket) -> bool:
     """Whether neither "kill" nor the end has come before the worker exists."""
     try:
         handle.recv(SAID_BYTES_MAX)
@@ -351,7 +347,7 @@ def main() -> None:
     """Start the template. ``workers/launch.py`` passes the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
-    sock = socket.socket(fileno=requests)
+    sock = Socket(fileno=requests)
     told = sock.recv(ORDERS_BYTES_MAX).decode()
     if not told:
         return  # the node has closed its end

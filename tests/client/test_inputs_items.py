@@ -71,8 +71,10 @@ def test_a_few_small_items_are_one_chunk():
     assert counts(range(8), per_chunk=1) == [8]
 
 
-def test_known_lengths_give_each_slot_a_handful_of_even_chunks():
-    assert counts(range(800)) == [100] * 8
+def test_known_lengths_give_each_slot_a_handful_of_chunks_and_short_last_ones():
+    assert counts(range(900)) == [120] * 6 + [60, 60, 30, 30]
+    assert counts(range(800), slots=1) == [200] * 4
+    assert counts(range(400)) == [50] * 8, "the last ones would be too short"
     assert counts(large_items(33)) == [17, 16]
     assert counts(range(129)) == [17] * 7 + [10]
     assert len(counts(range(1000), slots=5)) == 20

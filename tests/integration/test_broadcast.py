@@ -33,6 +33,8 @@ RESULTS = {
     "none": {},
     "counts": {"a": 1, "ä\ud800": -(2**63), "": 0},
     "many": {f"key {number}": number for number in range(70_000)},
+    "floats": {number - 9: number / 7 for number in range(20_000)},
+    "texts": {f"é{number}": f"ü{number}" for number in range(20_000)},
     "plain": {number: [number / 2, 1] for number in range(20_000)},
     "mixed": {"a": 2**70, 1: Point(1), (1, "b"): {"c": Colour.RED}, Point(2): b""},
 }
@@ -48,12 +50,28 @@ def seen_by_a_job(server, held):
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_functions_get_the_dict_of_the_results(server, name):
+def test_functions_get_the_results(server, name):
     job = job_with(server, RESULTS[name])
-    seen = seen_by_a_job(server, job.broadcast(WAIT_S))
-    assert type(seen) is dict
+    held = job.broadcast(WAIT_S)
+    keys = [*RESULTS[name], "missing"]
+    found = server.startup(keys, lambda _, key: [(key, held.get(key, 7))], lambda _, one: one[0])
+    assert found.result(WAIT_S) == {**RESULTS[name], "missing": 7}
+    seen = seen_by_a_job(server, held)
     assert seen == RESULTS[name]
     assert [*seen] == [*job.result()]
+
+
+@pytest.mark.skipif(compiled is None, reason="only compiled code looks results up in their bytes")
+@pytest.mark.parametrize("name", ["many", "floats", "texts"])
+def test_workers_make_no_dict_to_look_plain_results_up(server, name):
+    held = job_with(server, RESULTS[name]).broadcast(WAIT_S)
+
+    def look_up(_, key):
+        results.dict_in = None  # in the job's own process
+        return [(key, held[key])]
+
+    later = server.startup([*RESULTS[name]], look_up, lambda _, one: one[0])
+    assert later.result(WAIT_S) == RESULTS[name]
 
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")

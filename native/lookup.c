@@ -1,0 +1,247 @@
+/* See lookup.h. */
+
+#include "lookup.h"
+
+#define VALUE_BYTES_MAX 256
+
+typedef struct {
+    uint32_t tag, key, value; /* key 0: the place is free */
+} Place;
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *data; /* bytes */
+    Place *places;
+    uint64_t room;  /* how many; always some more than are used */
+    uint64_t seeds[2];
+} Lookup;
+
+/* A key: text in UTF-8, or without that a number. */
+typedef struct {
+    const char *text;
+    size_t bytes;
+    int64_t number;
+} Key;
+
+/* ------------------------------------------------------------------ the index */
+
+static int
+is_key(const Key *key, const char *item, const char *end)
+{
+    size_t bytes;
+    if (item_at(item, end, &bytes) == INTS) {
+        return key->text == NULL && key->number == int_of_item(item);
+    }
+    const char *text = text_of_item(item, &bytes);
+    return key->text != NULL && key->bytes == bytes && memcmp(key->text, text, bytes) == 0;
+}
+
+/* The key's place, or the free one that it would get. */
+static Place *
+place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
+{
+    uint64_t a = (uint64_t)key->number, b = 0, hash;
+    if (key->bytes > 16) {
+        hash = hash_of_long(lookup->seeds, key->text, key->bytes);
+    }
+    else {
+        if (key->text != NULL) {
+            load(key->text, key->bytes, key->text, &a, &b);
+        }
+        hash = hash_of_short(lookup->seeds, a, b, (uint32_t)key->bytes);
+    }
+    *tag = (uint32_t)hash;
+    const char *data = PyBytes_AS_STRING(lookup->data), *end = data + PyBytes_GET_SIZE(lookup->data);
+    for (uint64_t at = (hash >> 32) * lookup->room >> 32;; at = at + 1 == lookup->room ? 0 : at + 1) {
+        Place *place = &lookup->places[at];
+        if (place->key == 0) {
+            return place;
+        }
+        if (place->tag == *tag) {
+            __builtin_prefetch(data + place->value);
+            if (is_key(key, data + place->key, end)) {
+                return place;
+            }
+        }
+    }
+}
+
+/* Enter the pickled (keys, values) at ``at``, and count them off ``left``. Its end; NULL: it does not fit. */
+static const char *
+enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
+{
+    const char *data = PyBytes_AS_STRING(lookup->data), *key_at, *value_at;
+    size_t bytes, value_bytes;
+    if ((at = after_head(at, end)) == NULL) {
+        return NULL;
+    }
+    if ((key_at = after_mark(at, end)) == NULL) {
+        at = after_empty_list(at, end);
+        at = at == NULL ? NULL : after_empty_list(at, end);
+        return at != NULL && is_last(at, end, 2) ? at + 2 : NULL;
+    }
+    for (at = key_at; item_at(at, end, &bytes) != NO_ITEM; at += bytes) {
+    }
+    if ((at = after_items(at, end)) == NULL || (value_at = after_mark(at, end)) == NULL) {
+        return NULL;
+    }
+    for (int kind; (kind = item_at(key_at, end, &bytes)) != NO_ITEM; key_at += bytes, value_at += value_bytes) {
+        if (kind == OTHERS || --*left < 0 || item_at(value_at, end, &value_bytes) == NO_ITEM ||
+            value_bytes > VALUE_BYTES_MAX || is_nested(value_at)) {
+            return NULL;
+        }
+        Key key = {NULL, 0, kind == INTS ? int_of_item(key_at) : 0};
+        if (kind == TEXTS) {
+            key.text = text_of_item(key_at, &key.bytes);
+        }
+        uint32_t tag;
+        Place *place = place_of(lookup, &key, &tag);
+        if (place->key != 0) {
+            return NULL;
+        }
+        *place = (Place){tag, (uint32_t)(key_at - data), (uint32_t)(value_at - data)};
+    }
+    at = after_items(value_at, end);
+    return at != NULL && is_last(at, end, 2) ? at + 2 : NULL;
+}
+
+static PyObject *
+lookup_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
+{
+    PyObject *data;
+    const char *seeds;
+    Py_ssize_t left, seed_bytes;
+    if (!PyArg_ParseTuple(args, "Sny#", &data, &left, &seeds, &seed_bytes)) {
+        return NULL;
+    }
+    const char *at = PyBytes_AS_STRING(data), *end = at + PyBytes_GET_SIZE(data);
+    Lookup *lookup = NULL;
+    if (seed_bytes == sizeof lookup->seeds && end - at <= INT32_MAX && 0 <= left && left <= end - at) {
+        if ((lookup = (Lookup *)type->tp_alloc(type, 0)) == NULL) {
+            return NULL;
+        }
+        memcpy(lookup->seeds, seeds, sizeof lookup->seeds);
+        lookup->data = Py_NewRef(data);
+        lookup->room = (uint64_t)left + (uint64_t)left / 2 + 1;
+        if ((lookup->places = PyMem_Malloc(lookup->room * sizeof(Place))) == NULL) {
+            Py_DECREF(lookup);
+            return PyErr_NoMemory();
+        }
+        memset(lookup->places, 0, lookup->room * sizeof(Place)); /* a page that is read first is made twice */
+        while (at != NULL && at < end) {
+            at = enter(lookup, at, end, &left);
+        }
+        if (at != NULL && left == 0) {
+            return (PyObject *)lookup;
+        }
+    }
+    Py_XDECREF(lookup);
+    PyErr_SetString(PyExc_ValueError, "these results cannot be looked up in their pickles");
+    return NULL;
+}
+
+static void
+lookup_dealloc(Lookup *lookup)
+{
+    PyTypeObject *type = Py_TYPE(lookup);
+    PyMem_Free(lookup->places);
+    Py_XDECREF(lookup->data);
+    type->tp_free(lookup);
+    Py_DECREF(type);
+}
+
+/* ------------------------------------------------------------------ looking up */
+
+/* Whether the index can tell if it has this object. */
+static int
+as_key(PyObject *given, Key *key)
+{
+    int overflow = 1;
+    *key = (Key){NULL, 0, 0};
+    if (PyLong_CheckExact(given)) {
+        key->number = PyLong_AsLongLongAndOverflow(given, &overflow);
+    }
+    else if (PyUnicode_CheckExact(given)) {
+        Py_ssize_t bytes = 0;
+        if ((key->text = PyUnicode_AsUTF8AndSize(given, &bytes)) == NULL) {
+            PyErr_Clear(); /* a lone surrogate */
+        }
+        key->bytes = (size_t)bytes;
+    }
+    return key->text != NULL || !overflow;
+}
+
+/* The key's value. NULL: an exception or, without one, there is no such key. */
+static PyObject *
+value_of(Lookup *lookup, PyObject *given)
+{
+    Key key;
+    if (as_key(given, &key)) {
+        uint32_t tag;
+        const Place *place = place_of(lookup, &key, &tag);
+        return place->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + place->value);
+    }
+    if (given == Py_None) {
+        return NULL;
+    }
+    PyObject *dict = PyObject_CallMethod((PyObject *)lookup, "as_dict", NULL);
+    PyObject *value = dict == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(dict, given));
+    Py_XDECREF(dict);
+    return value;
+}
+
+static PyObject *
+lookup_at(Lookup *lookup, PyObject *given)
+{
+    PyObject *value = value_of(lookup, given), *told;
+    if (value == NULL && !PyErr_Occurred() && (told = PyTuple_Pack(1, given)) != NULL) {
+        PyErr_SetObject(PyExc_KeyError, told);
+        Py_DECREF(told);
+    }
+    return value;
+}
+
+static int
+lookup_has(Lookup *lookup, PyObject *given)
+{
+    PyObject *value = value_of(lookup, given);
+    Py_XDECREF(value);
+    return value != NULL ? 1 : PyErr_Occurred() ? -1 : 0;
+}
+
+static PyObject *
+lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs)
+{
+    if (nargs < 1 || nargs > 2) {
+        return PyErr_Format(PyExc_TypeError, "get takes a key and a default, not %zd arguments", nargs);
+    }
+    PyObject *value = value_of(lookup, args[0]);
+    return value != NULL || PyErr_Occurred() ? value : Py_NewRef(nargs == 2 ? args[1] : Py_None);
+}
+
+static PyMethodDef methods[] = {
+    {"get", (PyCFunction)(void (*)(void))lookup_get, METH_FASTCALL, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyType_Slot type_slots[] = {
+    {Py_tp_new, lookup_new},
+    {Py_tp_dealloc, lookup_dealloc},
+    {Py_tp_methods, methods},
+    {Py_mp_subscript, lookup_at},
+    {Py_sq_contains, lookup_has},
+    {0, NULL},
+};
+
+static PyType_Spec spec = {
+    .name = "map_reduce._kernel.Lookup",
+    .basicsize = sizeof(Lookup),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_IMMUTABLETYPE | Py_TPFLAGS_BASETYPE,
+    .slots = type_slots,
+};
+
+int
+add_lookup_type(PyObject *module)
+{
+    return add_type(module, &spec);
+}
