@@ -745,8 +745,9 @@ class ProcessWorkerPool:
 
     def expect(self) -> None:
         """Start the missing processes: there will be work for every slot soon."""
-        if not self._closed:
-            self._reserve.expect(self.slots)
+        with self._lock:
+            if not self._closed:
+                self._reserve.expect(self.slots)
 
     def stop(self, job_id: str, *further: str | int) -> None:
         """End matching attempts. Does not wait for callbacks that are running.

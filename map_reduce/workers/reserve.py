@@ -918,7 +918,7 @@ class Reserve:
         self._leaving: list[Child] = []
         self._in_use: set[Child] = set()
         self._clean_wanted = clean
-        self._coming = 0  # clean ones that some thread is about to start
+        self._coming = 0  # clean ones that the thread is about to start
         self._refill_s = 0.0  # when to start clean ones if some are missing
         self._taken_s = -math.inf  # when the last clean one was taken
         self._closing = False
@@ -980,16 +980,10 @@ class Reserve:
     # -------------------------------------------------------------- for the pool
 
     def expect(self, processes: int) -> None:
-        """Prepare for this many processes in use soon. Call without the lock.
-
-        The caller's thread requests them: it is about to pickle, and until it has done that, the
-        reserve's thread would wait for the interpreter's lock.
-        """
-        with self._changed:
-            self._clean_wanted = max(self._clean_wanted, processes)
-            self._refill_s = 0.0
-            missing = self._take_missing()
-        self._start_clean(missing)
+        """Prepare for this many processes in use soon."""
+        self._clean_wanted = max(self._clean_wanted, processes)
+        self._refill_s = 0.0
+        self._changed.notify()
 
     def end_job(self, job_id: str) -> None:
         """End the processes of a job that is over. Those in use end when they are given back."""
@@ -1084,15 +1078,18 @@ class Reserve:
                 if not (self._closing or self._leaving):
                     self._changed.wait(self._pause_s())
                 closing = self._closing
-                if closing:
-                    self._arrived.wait_for(lambda: not self._coming)
                 leaving = self._take_leaving()
-                missing = self._take_missing()
+                if not closing and time.monotonic() >= self._refill_at_s():
+                    self._coming = max(0, self._clean_wanted - len(self._clean))
+                    self._refill_s = math.inf
             try:
                 for child in leaving:
                     child.kill()
+                self._start_clean()
             finally:
-                self._start_clean(missing)
+                with self._arrived:
+                    self._coming = 0
+                    self._arrived.notify_all()
             for child in leaving:
                 child.end()
 
@@ -1112,15 +1109,6 @@ class Reserve:
         """Whether several slots are at work, and none is free."""
         return len(self._in_use) >= max(2, self._slots)
 
-    def _take_missing(self) -> int:
-        """The number of clean processes to start now; :meth:`_start_clean` must follow."""
-        if self._closing or time.monotonic() < self._refill_at_s():
-            return 0
-        missing = max(0, self._clean_wanted - len(self._clean) - self._coming)
-        self._coming += missing
-        self._refill_s = math.inf
-        return missing
-
     def _idle_until_s(self) -> float:
         """When the next process will have waited too long for its job."""
         return self._of_jobs[0].idle_since_s + IDLE_S_MAX if self._of_jobs else math.inf
@@ -1134,18 +1122,16 @@ class Reserve:
             leaving.append(self._of_jobs.pop(0))
         return leaving
 
-    def _start_clean(self, missing: int) -> None:
-        """Start what :meth:`_take_missing` has returned. Call without the lock."""
-        try:
-            while missing and not (self._in_use and is_crowded(self._room)):
+    def _start_clean(self) -> None:
+        while self._coming:
+            if self._in_use and is_crowded(self._room):
+                return
+            try:
                 child = Child(self._births)
-                with self._arrived:
-                    self._clean.append(child)
-                    self._coming, missing = self._coming - 1, missing - 1
-                    self._arrived.notify_all()
-        except OSError as error:  # an attempt that cannot start one reports it
-            _log.info("no spare worker process could be started: %s", error)
-        finally:
+            except OSError as error:  # an attempt that cannot start one reports it
+                _log.info("no spare worker process could be started: %s", error)
+                return
             with self._arrived:
-                self._coming -= missing
+                self._clean.append(child)
+                self._coming -= 1
                 self._arrived.notify_all()
