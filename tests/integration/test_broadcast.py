@@ -11,7 +11,7 @@ import pytest
 from test_steps import eventually, ids, on
 
 from map_reduce import reducers
-from map_reduce.errors import JobError, JobTimeoutError
+from map_reduce.errors import FunctionError, JobError, JobTimeoutError
 from map_reduce.kernel import compiled
 from map_reduce.pickling import dumps, results
 
@@ -204,3 +204,14 @@ def test_results_that_were_released_are_told_of(server, name):
     job.release()
     with pytest.raises(JobError, match="released"):
         job.broadcast(WAIT_S)
+
+
+@pytest.mark.parametrize("size", [10, 1 << 20], ids=["sent along", "in a file"])
+def test_data_that_does_not_unpickle_is_named_whatever_comes_with_it(server, size):
+    class Broken:
+        def __reduce__(self):
+            return int, ("no number",)
+
+    text, broken = "a" * size, Broken()
+    with pytest.raises(FunctionError, match="the value of the variable 'broken'"):
+        server.startup([0], lambda *_: [(text, broken)], max_of).result(WAIT_S)

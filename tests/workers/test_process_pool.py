@@ -8,6 +8,7 @@ import re
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -532,3 +533,18 @@ def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) 
             assert pool._reserve._refill_at_s() == math.inf
         pool.stop("job")
         assert not at_work & {*clean_ones(pool)}
+
+
+def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
+    scratch: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gates = [Gate(scratch.parent / f"gate-{number}") for number in range(2)]
+    with process_pool(scratch, slots=2) as pool:
+        for number, gate in enumerate(gates):
+            start(pool, order(telling(gate, forever), [0], task=number))
+            gate.wait()
+        monkeypatch.setattr(reserve, "REST_S", 10 * WAIT_S)
+        pool.stop("job", "whole", 0)
+        wait_for(lambda: len(pool._reserve._in_use) == 1)
+        with pool._lock:
+            assert time.monotonic() + WAIT_S < pool._reserve._refill_at_s() < math.inf

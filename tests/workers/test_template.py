@@ -291,3 +291,37 @@ def test_pythons_that_open_no_files_in_memory_have_templates_too(scratch, monkey
     monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's
     with two_workers(scratch) as pool:
         assert len({*(psutil.Process(pid).ppid() for pid in clean_ones(pool))}) == 1
+
+
+def _session(index: int, item: Any) -> Any:
+    template = psutil.Process(os.getppid())
+    yield "own session", os.getsid(template.pid) == template.pid
+    yield "forked", "template_process" in " ".join(template.cmdline())
+
+
+@pytest.mark.parametrize("refusal", [None, NotImplementedError, OSError])
+def test_a_template_has_its_own_session_however_it_is_started(scratch, monkeypatch, refusal):
+    def refuse(*given: Any, **named: Any) -> int:
+        raise refusal
+
+    if refusal is not None:
+        monkeypatch.setattr(os, "posix_spawn", refuse)
+    with process_pool(scratch) as pool:
+        assert run(pool, _session, [0]) == {"own session": [True], "forked": [True]}
+
+
+ODD_SCRIPT = """
+import os, signal, sys
+from map_reduce import ServerInterface
+
+{odd}
+with ServerInterface("embedded", quiet=True) as server:
+    job = server.startup([0], lambda *_: [(os.getppid(), 1)], lambda key, ones: len(ones))
+    [template] = job.result(30)
+sys.exit(template == os.getpid() or os.path.exists(f"/proc/{{template}}"))
+"""
+
+
+@pytest.mark.parametrize("odd", ["os.close(0)", "signal.signal(signal.SIGCHLD, signal.SIG_IGN)"])
+def test_odd_scripts_have_a_template_that_ends_with_them(odd: str) -> None:
+    subprocess.run([sys.executable, "-c", ODD_SCRIPT.format(odd=odd)], check=True, timeout=60)

@@ -320,3 +320,17 @@ def test_input_errors_become_outcomes_that_name_the_node(tmp_path: Path) -> None
     assert outcome.failure.kind == "InputEncodingError"
     assert outcome.failure.message.endswith(f"\n  on node {NODE}, whole task 3, attempt 1")
     assert not outcome.retry
+
+
+def test_lines_can_be_read_again_and_by_place_and_errors_after_them_are_placed_right(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "PIECE_BYTES", 12)
+    path = tmp_path / "text"
+    path.write_bytes(b"one\ntwo\nsix\n" + b"ten \xff\n")
+    batches = batches_of(file_split(path), None)
+    lines = next(batches).values
+    assert [*lines] == [*lines] == lines[:] == ["one", "two", "six"]
+    assert (len(lines), lines[1]) == (3, "two")
+    with pytest.raises(InputEncodingError, match="0xff at offset 16"):
+        next(batches)
