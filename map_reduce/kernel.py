@@ -220,8 +220,8 @@ class Compiled(Protocol):
     Pairs: Callable[[], CompiledPairs]
 
     Lookup: type[Any]
-    """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for so many results in pickled
-    ``(keys, values)`` (``native/lookup.h``). Raises ValueError if they are not of that kind."""
+    """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for ``count`` pickled results
+    (``native/lookup.h``). Raises ValueError if they are not of that kind."""
 
     def AsciiLines(self, data: bytes, /) -> Iterator[str]:
         """Return an iterator over what :func:`lines_of` returns, which knows how many are left

@@ -2,8 +2,6 @@
 
 #include "lookup.h"
 
-#define VALUE_BYTES_MAX 256
-
 typedef struct {
     uint32_t tag, key, value; /* key 0: the place is free */
 } Place;
@@ -86,8 +84,7 @@ enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
         return NULL;
     }
     for (int kind; (kind = item_at(key_at, end, &bytes)) != NO_ITEM; key_at += bytes, value_at += value_bytes) {
-        if (kind == OTHERS || --*left < 0 || item_at(value_at, end, &value_bytes) == NO_ITEM ||
-            value_bytes > VALUE_BYTES_MAX || is_nested(value_at)) {
+        if (kind == OTHERS || --*left < 0 || item_at(value_at, end, &value_bytes) == NO_ITEM || !is_number(value_at)) {
             return NULL;
         }
         Key key = {NULL, 0, kind == INTS ? int_of_item(key_at) : 0};
@@ -158,7 +155,7 @@ as_key(PyObject *given, Key *key)
 {
     int overflow = 1;
     *key = (Key){NULL, 0, 0};
-    if (PyLong_CheckExact(given)) {
+    if (PyLong_CheckExact(given) || PyBool_Check(given)) {
         key->number = PyLong_AsLongLongAndOverflow(given, &overflow);
     }
     else if (PyUnicode_CheckExact(given)) {
@@ -181,7 +178,8 @@ value_of(Lookup *lookup, PyObject *given)
         const Place *place = place_of(lookup, &key, &tag);
         return place->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + place->value);
     }
-    if (given == Py_None) {
+    if (given == Py_None || PyLong_CheckExact(given) || PyBytes_CheckExact(given) || PyTuple_CheckExact(given)) {
+        PyObject_Hash(given); /* it equals no key, but a tuple can have a list in it */
         return NULL;
     }
     PyObject *dict = PyObject_CallMethod((PyObject *)lookup, "as_dict", NULL);

@@ -5,8 +5,8 @@
  *
  *     place │ tag: 32 bits of the key's hash │ key ──▶ item │ value ──▶ item │
  *
- * - A value becomes an object each time that it is looked up. So values must be short, and such that they cannot
- *   change: text, bytes, numbers or None. Keys must be str or int.
+ * - A value becomes an object each time that it is looked up. So values must be numbers or None: a list could be
+ *   changed, and a text that map puts into many pairs has to be one object. Keys must be str or int.
  * - Other objects can be equal to such keys, as 1.0 is to 1. They are looked up in ``self.as_dict()``, which the
  *   subclass in pickling/results.py has.
  */

@@ -22,12 +22,6 @@ number_at(const char *at, int bytes)
     return number;
 }
 
-int
-is_nested(const char *item)
-{
-    return *item == MARK || *item == EMPTY_LIST;
-}
-
 /* Where the items of a tuple or list begin. */
 static const char *
 first_within(const char *item)
@@ -83,7 +77,7 @@ bytes_of_nested(const char *item, const char *end, int depth)
     const char *at = first_within(item);
     while (at < end && !is_end_within(at)) {
         size_t bytes = 0;
-        if (is_nested(at)) {
+        if (*at == MARK || *at == EMPTY_LIST) {
             bytes = bytes_of_nested(at, end, depth + 1);
         }
         else if (item_at(at, end, &bytes) == NO_ITEM) {
@@ -141,6 +135,14 @@ item_at(const char *at, const char *end, size_t *bytes)
         return NO_ITEM;
     }
     return kind;
+}
+
+int
+is_number(const char *item)
+{
+    unsigned char sign = (unsigned char)*item;
+    int is_int = sign == INT1 || sign == INT2 || sign == INT4 || sign == LONG;
+    return is_int || sign == FLOAT || sign == NONE || sign == TRUE || sign == FALSE;
 }
 
 const char *

@@ -73,8 +73,8 @@ int item_at(const char *at, const char *end, size_t *bytes);
 /* Of what is known to be an item. */
 size_t bytes_of_item(const char *item);
 
-/* Whether it is a tuple or a list. */
-int is_nested(const char *item);
+/* Whether it is an int, a float, a bool or None. */
+int is_number(const char *item);
 
 /* Of one that is an int. */
 int64_t int_of_item(const char *item);

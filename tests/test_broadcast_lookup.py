@@ -24,8 +24,7 @@ class Name(str):
 texts = st.text(alphabet="ab\0é漢😀\ud800", max_size=20)
 ints = st.one_of(st.integers(-3, 300), st.integers(-(2**63), 2**63 - 1))
 keys = st.one_of(texts, ints)
-numbers = st.one_of(ints, st.floats(allow_nan=False), st.none(), st.booleans())
-values = st.one_of(texts, numbers, st.binary(max_size=9))
+values = st.one_of(ints, st.floats(allow_nan=False), st.none(), st.booleans())
 others = st.one_of(
     st.sampled_from([None, True, 1.0, Decimal(2), 2**64, (), (1,), b"a", "a" * 300]),
     texts.map(Name),
@@ -63,9 +62,16 @@ def test_it_answers_as_a_dict_does(results, asked):
     assert (len(held), [*held.items()], held) == (len(results), [*results.items()], results)
 
 
+def test_keys_of_other_plain_types_need_no_dict():
+    held = arrived(pickles_of({"a": 1, 1: 2}))
+    assert [*map(held.get, [None, b"a", ("a",), 2**70, True])] == [None] * 4 + [2]
+    assert not isinstance(held._held, dict)
+
+
 def test_many_keys():
     results = {key: number for number in range(50_000) for key in (number, f"key {number}" * 2)}
     held = arrived(pickles_of(results, 4096))
+    assert isinstance(held, compiled.Lookup)
     assert [*map(held.get, results)] == [*results.values()]
     assert not any(f"key {number}" in held or ~number in held for number in range(50_000))
 
@@ -76,7 +82,7 @@ def test_many_keys():
         {"a": [1]},
         {"a": (1, 2), "b": 3},
         {"a": (1,) * 9},
-        {"a": "long" * 100},
+        {"a": "text"},
         {1.5: 1},
         {(1, 2): 1},
     ],
@@ -93,7 +99,8 @@ def test_equal_keys_are_told_of():
 
 def test_wrong_uses_raise_what_they_do_with_a_dict():
     held = arrived(pickles_of({"a": 1}))
-    for use in (lambda: held[[]], lambda: [] in held, lambda: held.get({}), held.get):
+    assert isinstance(held, compiled.Lookup)
+    for use in (lambda: held[[]], lambda: [] in held, lambda: held.get(([],)), held.get):
         with pytest.raises(TypeError):
             use()
 
@@ -107,7 +114,7 @@ def test_damaged_bytes_are_refused_or_read_within_their_bounds(results, more):
     try:
         lookup = compiled.Lookup(bytes(data), count, SEEDS)
         found = [lookup.get(key, lookup) for key in results if "\ud800" not in str(key)]
-    except ValueError:  # also for a value that is no UTF-8
+    except ValueError:
         return
     assert sum(value is not lookup for value in found) <= count
 

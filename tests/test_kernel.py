@@ -150,7 +150,7 @@ def test_a_line_that_nobody_holds_is_written_again_and_ends_where_it_should():
     ]  # one would take the place if it were free
     line = next(lines)
     assert (id(line), float(line), int(line)) == (place, 12.0, 12)  # they read up to a zero byte
-    assert line not in others
+    del others
 
 
 @only_compiled

@@ -94,8 +94,8 @@ _UNMEASURED_ITEMS_MAX = 1024
 
 
 def last_shares(pieces: int, slots: int) -> list[int]:
-    """Return the relative sizes of about so many last splits of a job, so that all slots end at
-    about the same time."""
+    """Return the relative sizes of a job's last splits, about ``pieces`` of them, so that all slots
+    end at about the same time."""
     rounds = round(pieces / slots)
     if slots == 1 or rounds < 2:
         return [1] * pieces
@@ -108,9 +108,11 @@ def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
     have fewer."""
     chunks = max(1, min(slots * TASKS_PER_SLOT, length // items_per_chunk))
     shares = last_shares(chunks, slots)
-    if length < items_per_chunk * sum(shares):
-        shares = [1] * chunks
-    return [share * -(-length // sum(shares)) for share in shares]
+    total = sum(shares)
+    if len(shares) == chunks or length < items_per_chunk * total:
+        return [-(-length // chunks)] * chunks
+    ends = [length * end // total for end in itertools.accumulate(shares, initial=0)]
+    return [last - first for first, last in itertools.pairwise(ends)]
 
 
 def item_chunks(

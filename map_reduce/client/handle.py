@@ -592,9 +592,9 @@ class JobHandle(InRing):
     def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
         """Wait for the end of the job, and return its results for the functions of later jobs.
 
-        It is a mapping to read, here and in the workers; ``dict()`` makes a dict of it. If keys and
-        values are text and numbers, it is far smaller than a dict, and quicker to send. Raises as
-        :meth:`stream`.
+        It is a mapping to read, here and in the workers. It need not be a dict; ``dict()`` makes
+        one of it. If keys are str or int and values are numbers, workers need far less time and
+        memory for it than for a dict. Raises as :meth:`stream`.
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:

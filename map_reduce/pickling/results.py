@@ -187,7 +187,8 @@ def _indexed() -> Callable[[Parts, str], Broadcast]:
     lookup: Any = compiled.Lookup
 
     class IndexedBroadcast(lookup, Broadcast):  # type: ignore[misc]
-        """A broadcast that makes its dict only for other uses than looking up a str or an int."""
+        """A broadcast that looks keys up in its bytes. It makes its dict for other uses, and for
+        unusual keys."""
 
         def __new__(cls, parts: Parts, job_id: str) -> Any:
             return lookup.__new__(cls, *parts[0], os.urandom(_SEED_BYTES))

@@ -129,7 +129,9 @@ class Spawned:
 
     Raises:
         OSError: the interpreter cannot be started.
-        NotImplementedError: this Python cannot start a session in this way.
+        ValueError: its path or the name of a variable is empty.
+        NotImplementedError: this Python cannot start a session in this way, a standard stream is
+            closed, or there is no ``/proc``.
     """
 
     def __init__(
@@ -138,7 +140,7 @@ class Spawned:
         if min(*given, output) < _STANDARD_STREAMS:
             raise NotImplementedError("the script has closed a standard stream")
         opened = _open_descriptors()
-        # Copies can be inherited. They get free numbers, so that none replaces another.
+        # Only copies stay open in the new program. They get free numbers, so none replaces another.
         numbers = range(_STANDARD_STREAMS, _STANDARD_STREAMS + len(opened) + len(given))
         copies = [number for number in numbers if number not in opened][: len(given)]
         actions: list[tuple[Any, ...]] = [
@@ -188,7 +190,7 @@ def _start_template(
     given: tuple[int, ...], output: int, environment: Mapping[str, str], as_user: Mapping[str, Any]
 ) -> Spawned | Popen[bytes]:
     if not as_user:
-        with contextlib.suppress(NotImplementedError, OSError):  # the other way says why
+        with contextlib.suppress(NotImplementedError, OSError, ValueError):  # Popen can do more
             return Spawned("template_process", given, output, environment)
     return start_interpreter("template_process", given, output, environment, as_user=as_user)
 

@@ -156,7 +156,7 @@ def name_of(split: Split, batch: Batch, at: int, *, at_once: bool = False) -> st
     if path:
         if not batch.unit:
             return path
-        if type(batch.values[at]) is Unread:
+        if type(batch.values) is list and type(batch.values[at]) is Unread:
             return f"{path}, from {batch.unit} {key} on" if key else path
         if at_once or is_numbered(split) or lines_before(split) is None:
             return f"{batch.unit} {key} of {_place(split, path)}"
@@ -369,7 +369,7 @@ def may_pass(error: MapReduceError) -> bool:
 # (``jobs/scheduler.py``), the watching thread can *give back* those that have not begun: it
 # takes all that are left from the same iterator, in one call into C code that nothing can
 # interrupt. So each record is taken by exactly one of the two threads, and the records given back
-# are the last ones. The mapping thread then sees the end of its list, and of its input. A lock
+# are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock
 # guards all other shared data; it is taken once for each stretch of records.
 #
 # **No slow record is mapped twice.** An attempt starts in the fastest way, for example by adding up

@@ -893,8 +893,8 @@ not while several slots are at work and none is free: it would only slow them do
 
 BREATH_S = 0.005
 """After a slot has returned a process, the next one is started this much later. The client has its
-answer by then, and a script may be over. If all slots were at work, the pause is ``REST_S``: their
-job probably has more for them."""
+answer by then, and a script may be over. If several slots were at work and none was free, the pause
+is ``REST_S``: their job probably has more for them."""
 
 
 class Reserve:

@@ -73,6 +73,7 @@ def test_a_few_small_items_are_one_chunk():
 
 def test_known_lengths_give_each_slot_a_handful_of_chunks_and_short_last_ones():
     assert counts(range(900)) == [120] * 6 + [60, 60, 30, 30]
+    assert len(counts(range(16_000), slots=64)) == 5 * 64
     assert counts(range(800), slots=1) == [200] * 4
     assert counts(range(400)) == [50] * 8, "the last ones would be too short"
     assert counts(large_items(33)) == [17, 16]

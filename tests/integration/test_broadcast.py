@@ -34,7 +34,6 @@ RESULTS = {
     "counts": {"a": 1, "ä\ud800": -(2**63), "": 0},
     "many": {f"key {number}": number for number in range(70_000)},
     "floats": {number - 9: number / 7 for number in range(20_000)},
-    "texts": {f"é{number}": f"ü{number}" for number in range(20_000)},
     "plain": {number: [number / 2, 1] for number in range(20_000)},
     "mixed": {"a": 2**70, 1: Point(1), (1, "b"): {"c": Colour.RED}, Point(2): b""},
 }
@@ -62,13 +61,14 @@ def test_functions_get_the_results(server, name):
 
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code looks results up in their bytes")
-@pytest.mark.parametrize("name", ["many", "floats", "texts"])
+@pytest.mark.parametrize("name", ["many", "floats"])
 def test_workers_make_no_dict_to_look_plain_results_up(server, name):
     held = job_with(server, RESULTS[name]).broadcast(WAIT_S)
 
     def look_up(_, key):
-        results.dict_in = None  # in the job's own process
-        return [(key, held[key])]
+        value = held[key]
+        assert not isinstance(held._held, dict)
+        return [(key, value)]
 
     later = server.startup([*RESULTS[name]], look_up, lambda _, one: one[0])
     assert later.result(WAIT_S) == RESULTS[name]

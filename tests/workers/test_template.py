@@ -299,7 +299,7 @@ def _session(index: int, item: Any) -> Any:
     yield "forked", "template_process" in " ".join(template.cmdline())
 
 
-@pytest.mark.parametrize("refusal", [None, NotImplementedError, OSError])
+@pytest.mark.parametrize("refusal", [None, NotImplementedError, OSError, ValueError])
 def test_a_template_has_its_own_session_however_it_is_started(scratch, monkeypatch, refusal):
     def refuse(*given: Any, **named: Any) -> int:
         raise refusal
