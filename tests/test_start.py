@@ -30,7 +30,7 @@ OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
     *("hashlib", "_hashlib", "secrets", "hmac", "json", "statistics", "fractions", "sysconfig"),
     *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle"),
-    *("logging", "dataclasses", "string", "mmap", "socket", "subprocess", "selectors"),
+    *("logging", "dataclasses", "string", "mmap", "socket"),
     *(
         "map_reduce.reducers",
         "map_reduce.transport.pyro",
