@@ -125,7 +125,8 @@ USES_OF_A_LINE = {
 @given(ascii_bytes, st.lists(st.sampled_from([*USES_OF_A_LINE]), min_size=1))
 @example(b"", ["drops"])
 @example(b"long line\nshort\nthe longest one\n\nx", ["drops"])
-@example(b"one\ntwo\nsix\n", ["hashes", "keeps"])
+@example(b"one\ntwo\nsix\n", ["hashes"])
+@example(b"one\ntwo\nsix\n", ["keeps"])
 @example(b"seldom\nrarely\n", ["interns"])
 def test_lines_one_at_a_time_whatever_map_does_with_them(data, names):
     expected = kernel.python_lines_of(data)
