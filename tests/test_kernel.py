@@ -651,9 +651,9 @@ def test_damaged_lists_are_read_as_pickle_does_or_left(lists, draws):
     for _ in range(draws.draw(st.integers(1, 3))):  # behind the head, which pickle checks
         data[draws.draw(st.integers(11, len(data) - 1))] = draws.draw(signs)
     with suppress(UnicodeDecodeError):
-        found = loops.load_lists(bytes(data))
-        assert found is None or repr(found) == repr(pickle.loads(data))
-        assert loops.load_lists(bytes(data[: len(data) // 2])) is None
+        for part in (data, data[: len(data) // 2]):  # damage can end a pickle in its first half
+            found = loops.load_lists(bytes(part))
+            assert found is None or repr(found) == repr(pickle.loads(data))
 
 
 @only_compiled
