@@ -245,7 +245,7 @@ class GuardedMapSide(MapSide):
                     pairs_since_sweep = 0
                 if pairs_since_look >= pace.now:
                     if pace.look(pairs_since_look):
-                        self._spill()
+                        self._make_room()
                     pairs_since_look = 0
             self._check_all_mapped(batch)
         self._group_end(pace)

@@ -436,7 +436,7 @@ class MapSide:
                 self._combine(VALUES_PER_KEY)
                 pairs_since_sweep = 0
             if pace.look(done):
-                self._spill()
+                self._make_room()
         self._group_end(pace)
         self._combine(1)
 
@@ -452,8 +452,10 @@ class MapSide:
                 self._make_room()
 
     def _make_room(self) -> None:
+        """Spill. The time counts for no record: else the rest of the split would be given back."""
         self._functions = forgetful(self._functions, is_short=True)
-        self._spill()
+        with self._extent.paused():
+            self._spill()
 
     def _spill(self) -> None:
         """Write all groups to disk, unless combining has made enough room."""

@@ -14,6 +14,7 @@ from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_execution_read import file_split
+from test_execution_spill import Tight
 
 from map_reduce import counter, reducers
 from map_reduce.inputs import files
@@ -363,6 +364,24 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
         assert [*values] == [1, 2]
         extent.leave()
     assert while_reading == [None] * 5
+
+
+@pytest.mark.parametrize("careful", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
+    monkeypatch.setattr(map_side, "PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr("map_reduce.workers.attempt.PAIRS_AT_FIRST", 2)
+    tracker, while_writing = Tracker(), []
+
+    class Writing(Tight):
+        def relieved(self):
+            while_writing.append(tracker.extent.give_back(time.monotonic() + LATER_S))
+
+    work = MapWork(items_split([*range(300)]), 1, patience_s=0.0)
+    how = {"careful": True, "skipping": Skipping(-1)} if careful else {}
+    functions = prepared(*KINDS[kind])
+    attempt(work, functions, tmp_path / "o", tracker=tracker, gauge=Writing(1), **how)
+    assert set(while_writing) == {None}
 
 
 def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:
