@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
-VERSION = 13
+VERSION = 14
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -52,6 +52,9 @@ class CompiledTable(Protocol):
         """Append the values of a list of pairs, of any type, to their keys. Only for a table that
         counts, and to which pairs are added in no other way. None: all were taken; otherwise the
         number of taken pairs."""
+
+    def logged(self) -> int:
+        """Return the number of pairs that :meth:`group` has taken."""
 
     def listed(self) -> tuple[list[str], list[int], list[Any]]:
         """Return the keys in the order of :meth:`deal`, the number of values of each, and all

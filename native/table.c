@@ -795,6 +795,12 @@ table_length(Table *table)
 }
 
 static PyObject *
+table_logged(Table *table, PyObject *Py_UNUSED(none))
+{
+    return PyLong_FromSize_t(table->log.count);
+}
+
+static PyObject *
 table_held_bytes(PyObject *Py_UNUSED(type), PyObject *Py_UNUSED(none))
 {
     return PyLong_FromSize_t(held_by_all);
@@ -807,6 +813,7 @@ static PyMethodDef methods[] = {
     METHOD(add_from, METH_O),
     METHOD(add_mapped, METH_VARARGS),
     METHOD(group, METH_O),
+    METHOD(logged, METH_NOARGS),
     METHOD(listed, METH_NOARGS),
     METHOD(merge, METH_O),
     METHOD(deal, METH_VARARGS),

@@ -105,9 +105,9 @@ from map_reduce.workers.telling import Stopped
 #     map task       map ─▶ keys, values ─▶ segments by the keys' hashes
 #     reduce task    segments ─▶ groups, few enough for the cache ─▶ reduce
 #
-# While keys are str, even repeated ones, a table written in C takes the pairs (``spilling.py``). If
-# they are ints, or the job sorts, pairs are stored as bytes, in the form that segments have. The
-# reduce task sorts these bytes and creates the objects of a few keys at a time.
+# While keys are str that repeat, a table written in C takes the pairs (``spilling.py``). If they
+# hardly repeat, or are ints, or the job sorts, pairs are stored as bytes, in the form that segments
+# have. The reduce task sorts these bytes and creates the objects of a few keys at a time.
 #
 # In a job that sorts, pairs do not need grouping before they are sorted (``partitions.py``)::
 #
@@ -128,6 +128,9 @@ PAIRS_AT_A_TIME = 1 << 10
 
 VALUES_UNWRITTEN_MAX = 1 << 17
 """After so many values the results are written: they can be as long, and are still in the cache."""
+
+TABLE_SAMPLE = 4
+"""A table is judged when it has so many times ``SAMPLE`` keys."""
 
 LOOK_AT_PAIRS_LATER = 4
 """After each look at how many keys are different, the next comes at this many times the pairs."""
@@ -263,7 +266,7 @@ class PairSide(MapSide):
 
 class TableSide(PairSide):
     """A PairSide that stores pairs in C as long as they are plain: in a table, or as bytes if keys
-    are ints or the job sorts. Needs the compiled part."""
+    are ints, hardly repeat, or the job sorts. Needs the compiled part."""
 
     _table: GroupTable | PackedPairs | None = None
 
@@ -297,9 +300,12 @@ class TableSide(PairSide):
             self._table = PackedPairs()
 
     def _look(self) -> None:
-        """Decide once, from the first pairs, whether to continue with groups. Raises NotPlain."""
+        """Decide once, from the first pairs, whether to hold them otherwise. Raises NotPlain."""
         table = self._table
-        if isinstance(table, PackedPairs) and len(table) >= self._look_at:
+        if isinstance(table, GroupTable) and len(table) >= TABLE_SAMPLE * self._look_at:
+            self._look_at = sys.maxsize
+            self._table = table.packed() or table
+        elif isinstance(table, PackedPairs) and len(table) >= self._look_at:
             self._look_at = sys.maxsize
             if table.are_better_grouped():
                 self._leave_table()

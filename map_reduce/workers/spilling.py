@@ -70,6 +70,9 @@ KEYS_MOVED_MAX = 1 << 18
 LARGE_PAIR_BYTES = 64
 """Larger pairs are written without grouping them first."""
 
+ONCE_SHARE_MIN = 0.95
+"""If a table has so many keys for each pair, it saves too little to be worth its time."""
+
 KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
 """Few enough to stay in the processor's cache until they are reduced."""
 
@@ -166,6 +169,15 @@ class GroupTable:
     def segment(self) -> Segment:
         self._table.deal(1, PRIMES[0])
         return Segment(*self._table.listed())
+
+    def packed(self) -> PackedPairs | None:
+        """A copy as packed pairs, if hardly any key repeats and all values are plain."""
+        if len(self) < ONCE_SHARE_MIN * self._table.logged():
+            return None
+        pairs, packed = Pairs(), PackedPairs()
+        pairs.take(self.segment())
+        left = packed.add(list(zip(pairs.keys, pairs.values, strict=True)))
+        return packed if left is None else None
 
 
 class PackedPairs:

@@ -66,6 +66,7 @@ def often():
         patch.setattr(pairs, "SAMPLE", 8)
         patch.setattr(pairs, "PICKED_MAX", 4)
         patch.setattr(pair_sides, "SAMPLE", 8)
+        patch.setattr(pair_sides, "TABLE_SAMPLE", 1)
         patch.setattr(pair_sides, "PAIRS_AT_A_TIME", 3)
         patch.setattr(PairSide, "_look_at", 8)
         yield
@@ -275,6 +276,7 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
         ([(n, str(n)) for n in range(99)], Pairs),
         ([1, 2] * 50, Groups),
         (["a", "b"] * 50, GroupTable),
+        ([str(n // 2) for n in range(99)], GroupTable),
         ([*map(str, range(50)), 1], Pairs),
         ([*"ab" * 50, 1], Groups),
         (["a", None], Groups),
@@ -288,6 +290,21 @@ def test_when_it_is_taken_where_there_is_no_order(taken, keys, held):
     elif pair_sides.compiled is None and str in map(type, keys):
         held = Groups  # there is no table that would have taken them
     assert taken == {"map": [held] * 2, "reduce": 0}
+
+
+@pytest.mark.skipif(pair_sides.compiled is None, reason="tables are compiled")
+@pytest.mark.parametrize("map_", [lists, yields])
+@pytest.mark.parametrize(
+    ("odd_at", "held"), [(None, PackedPairs), (1, GroupTable), (90, Pairs)], ids=str
+)
+def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map_, odd_at, held):
+    keys = [*(f"é{n}" for n in range(99)), "é3", "é95"]
+    splits = [[[(key, {n} if n == odd_at else n)] for n, key in enumerate(keys)]] * 2
+    given = splits, prepared(map_, kept, None), [], Unbounded, 1
+    got = run(*given)
+    assert taken["map"] == [held] * 2
+    with ordinary():
+        assert got == run(*given)
 
 
 def test_not_where_there_is_a_combiner(taken):
