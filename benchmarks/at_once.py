@@ -12,13 +12,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import psutil
 

@@ -22,11 +22,7 @@ import os
 import random
 import signal
 import subprocess
-import sys
 import time
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce.blocks.transfer import Arc, Inventory, answer_comparison, difference
 from map_reduce.client.status import cluster_status
@@ -41,7 +37,7 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.server.access import connect
 from map_reduce.server.discovery import credentials
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.server.local_cluster import LocalCluster, this_program
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
@@ -100,7 +96,7 @@ def measure_ring(nodes: int, total_mb: int, block_kb: int) -> None:
         addresses.remove(victim.address)
         report("killed", await_copies(entry, wanted := copies(addresses, blocks)), lost_mb)
 
-        command = [sys.executable, "-m", "map_reduce", "node", "--slots", "1"]
+        command = [*this_program(), "node", "--slots", "1"]
         with subprocess.Popen(
             [*command, "--join", str(entry)], stdout=subprocess.PIPE, text=True
         ) as joiner:

@@ -9,7 +9,8 @@ counts and adds up the numbers of each key, without a combiner. The results come
 ``--value-megabytes`` of values, whose order reduce checks.
 
 Everything runs on a node embedded in this process. The kernel reports the peaks (``VmHWM``) of the
-largest worker process and of this process, that is, node and client together.
+largest worker process and of this process, that is, node and client together. The latter
+includes a byte for each key, which the check needs.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import argparse
 import os
 import shutil
 import signal
-import sys
 import tempfile
 import threading
 import time
@@ -26,8 +26,6 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.handle import JobHandle

@@ -17,6 +17,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.access import Access, connect
 from map_reduce.server.discovery import credentials
+from map_reduce.server.local_cluster import this_program
 from map_reduce.transport.pyro import PyroTransport
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -111,7 +112,7 @@ class Cluster:
     def command(self, *arguments: str, check: bool = True) -> str:
         """Run ``map-reduce …`` on this machine. Raises AssertionError as :func:`docker`."""
         done = subprocess.run(
-            [sys.executable, "-m", "map_reduce", *arguments],
+            [*this_program(), *arguments],
             capture_output=True,
             text=True,
             env=self.environ,

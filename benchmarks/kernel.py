@@ -24,15 +24,12 @@ import gc
 import os
 import pickle
 import random
-import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce.messages import (
     AttemptId,

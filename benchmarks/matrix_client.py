@@ -14,8 +14,6 @@ import sys
 import threading
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 import points
 from map_reduce import ServerInterface
 

@@ -16,8 +16,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 import points
 from map_reduce.blocks.transfer import Arc, Inventory, difference
 from map_reduce.client.health import report_text

@@ -28,8 +28,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 import psutil
 
 import measure
@@ -39,7 +37,7 @@ from map_reduce import Files, ServerInterface
 from map_reduce.client.page import ClusterShown
 from map_reduce.dashboard import PageServer
 from map_reduce.server.access import connect
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.server.local_cluster import LocalCluster, this_program
 from page_readers import Read, Visitor
 from scaling import JOB_ID
 
@@ -166,7 +164,7 @@ class Beside:
         address = str(cluster.nodes[0].address)
         command = ["dashboard", "--no-browser", "--address", address]
         self._page = subprocess.Popen(
-            [sys.executable, "-m", "map_reduce", *command], stdout=subprocess.PIPE, text=True
+            [*this_program(), *command], stdout=subprocess.PIPE, text=True
         )
         assert self._page.stdout is not None
         link = next(line.strip() for line in self._page.stdout if "#" in line)

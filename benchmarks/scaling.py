@@ -19,13 +19,9 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce import ServerInterface
 from map_reduce.jobs.ledger import partitions_for

@@ -24,12 +24,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client import cutting as client_items

@@ -28,10 +28,11 @@ import measure
 import words
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.job import Files
+from map_reduce.server.local_cluster import this_program
 from namespaces import Host, network
 
 NODES = 3
-NODE = (sys.executable, "-m", "map_reduce")
+NODE = this_program()
 PORTS = {"as it is": 9000, "deflated": 9001}
 END_S_MAX = 30.0
 

@@ -11,15 +11,12 @@ from __future__ import annotations
 
 import argparse
 import random
-import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from map_reduce.messages import AttemptId, Functions, ReduceOutput, ReduceWork, Source, StartAttempt
 from map_reduce.messages.identifiers import Address

@@ -21,8 +21,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 import measure
 from map_reduce import ServerInterface
 from map_reduce.testing import ChaosCluster

@@ -32,8 +32,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 import measure
 from map_reduce.certs import Pair, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME

@@ -499,6 +499,16 @@ def test_decoders_of_types_are_made_in_one_place():
     assert found == {"messages/base.py"}
 
 
+def test_benchmarks_measure_the_installed_package():
+    """The source in a clone lacks the compiled part, unless it was installed in place."""
+    found = [
+        path.name
+        for path in (ROOT / "benchmarks").glob("*.py")
+        if re.search(r'sys\.path\b|"-m", "map_reduce"', path.read_text(encoding="utf-8"))
+    ]
+    assert not found
+
+
 def test_modules_that_comments_name_are_there():
     folders = ("map_reduce", "simulation", "benchmarks", "tests", "docs")
     known = {path.name for folder in folders for path in (ROOT / folder).rglob("*.py")}
