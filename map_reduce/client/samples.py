@@ -25,6 +25,7 @@ from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import InputError, InputTypeError
 from map_reduce.inputs.frames import FrameRows
+from map_reduce.jobs.ledger import PARTITION_INPUT_BYTES
 from map_reduce.late import Late
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
 
@@ -223,8 +224,8 @@ def _stretches(records: Any, starts: list[int], size: int) -> Iterator[tuple[int
 
 RECORDS_MAX = 4096
 BYTES_MAX = 1 << 20
-PLACES = 32
-"""Number of places in text from which lines are taken."""
+PLACES, PLACES_MAX = 32, 1024
+"""The fewest and the most places in files from which records are taken."""
 
 RING_SPLITS_MAX = 8
 """Splits that are read if the input is already in the ring."""
@@ -332,11 +333,20 @@ def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
 def picked_lines(files: FileInput) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are left out, because the job will report them."""
     records: list[Picked] = []
-    length = BYTES_MAX // PLACES
+    places, length = _places_in(files), BYTES_MAX // PLACES
     with contextlib.suppress(InputError, OSError):
-        for block in text_files.lines_from_all_over(files, PLACES, length):
-            records += block.records(length)
+        for block in text_files.lines_from_all_over(files, places, length):
+            records += block.records(length)[:: places // PLACES]
     return _packed(_thinned(records))
+
+
+def _places_in(files: FileInput) -> int:
+    """Return from how many places to take records: one for each partition, if places are cheap.
+
+    If the input is in the order of its keys, all between two places becomes one partition."""
+    if files.stored or not of_rows.kind_of(files.format).is_text:
+        return PLACES
+    return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
 
 
 def _thinned(records: list[Picked]) -> list[Picked]:

@@ -76,6 +76,21 @@ def test_lines_of_files_from_all_over(tmp_path):
             assert abs(number - int(line[5:])) < 3000  # about
 
 
+@pytest.mark.parametrize("files", [1, 8])
+def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
+    """Or else a sorted input would have partitions that grow with it."""
+    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 8 * 2000)
+    monkeypatch.setattr(module, "BYTES_MAX", module.PLACES * 8 * 100)
+    each = 400_000 // files
+    for file in range(files):
+        numbers = range(file * each, (file + 1) * each)
+        (tmp_path / f"{file}.txt").write_text("".join(f"{n:07}\n" for n in numbers))
+    _, pairs = picked(sorted(tmp_path.iterdir()))
+    numbers = sorted(int(line) for _, line in pairs)
+    assert max(after - before for before, after in itertools.pairwise([*numbers, 400_000])) <= 2000
+    assert len(numbers) <= module.RECORDS_MAX
+
+
 def test_records_are_picked_from_compressed_files(tmp_path):
     with gzip.open(tmp_path / "a.gz", "wt") as file:
         file.writelines(f"{n}\n" for n in range(20_000))
