@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import sys
 from collections.abc import Mapping
 
 from map_reduce.environment import import_path, looks_secret
-from map_reduce.workers.sockets import message_pair
+from map_reduce.workers.sockets import message_pair, until_hangup
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
@@ -225,6 +224,7 @@ class Beginning:
         as_user: Mapping[str, Any] = {},
     ) -> None:
         self.origin = origin
+        self.said = b""  # its last message that was read
         self._started_with = environment, as_user
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
             self.errors = _unnamed_file()
@@ -256,9 +256,9 @@ class Beginning:
         """Wait for the end, which has begun. Returns False if it takes too long."""
         # Popen.wait with a time limit would poll, with ever longer pauses. The kernel closes a
         # process's files when almost nothing else is left to do.
-        poller = select.poll()
-        poller.register(self.requests, 0)
-        if poller.poll(1000 * END_WAIT_S):
+        with contextlib.suppress(TimeoutError):
+            for said in until_hangup(self.requests, END_WAIT_S):
+                self.said = said
             self.process.wait()
         return self.process.poll() is not None
 

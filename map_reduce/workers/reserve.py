@@ -93,7 +93,13 @@ from map_reduce.workers.port import (
     daemon_side,
     framed,
 )
-from map_reduce.workers.sockets import Socket, message_pair, send_descriptors, stream_pair
+from map_reduce.workers.sockets import (
+    Socket,
+    message_pair,
+    send_descriptors,
+    stream_pair,
+    until_hangup,
+)
 
 BIRTH_WAIT_S = 20.0
 IMPORT_WAIT_S = 600.0
@@ -131,7 +137,6 @@ class Template:
         self._process = begun or Beginning(origin, environment, as_user)
         self._requests = self._process.requests
         self._lock = threading.Lock()
-        self._serving = False
         self.users = 0
         """How many of its worker processes are still in use. Its pool counts them."""
         with contextlib.suppress(OSError):  # it has ended, and its status will show that
@@ -163,10 +168,10 @@ class Template:
     def is_serving(self) -> bool:
         """Whether it is ready to fork."""
         with self._lock:
-            if not self._serving:
+            if not self._process.said:
                 with contextlib.suppress(OSError):
-                    self._serving = self._requests.recv(SAID_BYTES_MAX) == SERVING
-            return self._serving
+                    self._process.said = self._requests.recv(SAID_BYTES_MAX)
+            return self._process.said == SERVING
 
     @property
     def status(self) -> int | None:
@@ -851,9 +856,8 @@ class Child:
 
     def _await_hangup(self) -> None:
         """Wait until the process closes its end of the connection, as its exit is not reported."""
-        poller = select.poll()
-        poller.register(self.socket, 0)
-        poller.poll(1000 * END_WAIT_S)
+        with contextlib.suppress(OSError):  # also if it takes too long
+            deque(until_hangup(self.socket, END_WAIT_S), maxlen=0)
 
     def disown(self) -> None:
         """In a forked copy of this process: close all connections to the worker process. If it

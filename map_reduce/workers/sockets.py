@@ -7,12 +7,15 @@ needed here, and importing it would take a script and its template a twentieth o
 from __future__ import annotations
 
 import _socket
+import select
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 
 Socket = _socket.socket
 
 _DESCRIPTOR_BYTES = 4
+_READ_BYTES = 1 << 16
 
 
 def stream_pair() -> tuple[Socket, Socket]:
@@ -23,6 +26,28 @@ def stream_pair() -> tuple[Socket, Socket]:
 def message_pair() -> tuple[Socket, Socket]:
     """Return both ends of a connection that keeps messages apart."""
     return _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+
+
+def until_hangup(sock: Socket, within_s: float) -> Iterator[bytes]:
+    """Yield what still comes, until the other end is closed. The socket must not block.
+
+    Polling for the hangup alone would not do: under gevent, ``poll`` does not report it.
+
+    Raises:
+        TimeoutError: the other end is still open after this time.
+    """
+    deadline_s = time.monotonic() + within_s
+    poller = select.poll()
+    poller.register(sock, select.POLLIN)
+    while (left_s := deadline_s - time.monotonic()) > 0 and poller.poll(1000 * left_s):
+        try:
+            data = sock.recv(_READ_BYTES)
+        except (BlockingIOError, ConnectionResetError):  # its last messages follow a reset
+            continue
+        if not data:
+            return
+        yield data
+    raise TimeoutError
 
 
 def send_descriptors(sock: Socket, message: bytes, descriptors: Sequence[int]) -> None:

@@ -1,0 +1,50 @@
+"""The end of a process is noticed at its socket, and its last messages are not lost."""
+
+import select
+import sys
+from contextlib import closing
+
+import pytest
+
+from map_reduce.workers.sockets import message_pair, stream_pair, until_hangup
+
+PAIRS = [stream_pair, message_pair] if sys.platform == "linux" else [stream_pair]
+
+
+class PollOfGevent:
+    """Reports only what it was asked for. A hangup counts as something to read."""
+
+    def register(self, sock, events):
+        self._read = [sock] if events & select.POLLIN else []
+
+    def poll(self, ms):
+        ready, _, _ = select.select(self._read, [], [], ms / 1000)
+        return [(sock.fileno(), select.POLLIN) for sock in ready]
+
+
+@pytest.mark.parametrize("poll", [select.poll, PollOfGevent])
+@pytest.mark.parametrize("unread", [False, True])
+@pytest.mark.parametrize("pair", PAIRS)
+def test_last_messages_come_before_the_hangup(pair, unread, poll, monkeypatch):
+    monkeypatch.setattr(select, "poll", poll)
+    ours, theirs = pair()
+    with closing(ours):
+        ours.setblocking(False)
+        with closing(theirs):
+            theirs.send(b"last")
+            if unread:
+                ours.send(b"never read")
+        assert [*until_hangup(ours, 5)] == [b"last"]
+
+
+def test_a_peer_that_never_stops_talking_is_given_up():
+    def answer_each():
+        for data in until_hangup(ours, 0.05):
+            theirs.send(data)
+
+    ours, theirs = stream_pair()
+    with closing(ours), closing(theirs):
+        ours.setblocking(False)
+        theirs.send(b"again")
+        with pytest.raises(TimeoutError):
+            answer_each()
