@@ -350,7 +350,8 @@ def _places_in(files: FileInput) -> int:
 
 
 def _thinned(records: list[Picked]) -> list[Picked]:
-    return records[:: -(-len(records) // RECORDS_MAX) or 1]
+    records = records[:: -(-len(records) // RECORDS_MAX) or 1]
+    return records[:: _size_bytes(records) // BYTES_MAX or 1]
 
 
 def _size_bytes(record: Picked | list[Picked]) -> int:

@@ -80,7 +80,7 @@ def test_lines_of_files_from_all_over(tmp_path):
 def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
     monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 8 * 2000)
-    monkeypatch.setattr(module, "BYTES_MAX", module.PLACES * 8 * 100)
+    monkeypatch.setattr(module, "BYTES_MAX", module.PLACES * 8 * 200)
     each = 400_000 // files
     for file in range(files):
         numbers = range(file * each, (file + 1) * each)
@@ -89,6 +89,13 @@ def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     numbers = sorted(int(line) for _, line in pairs)
     assert max(after - before for before, after in itertools.pairwise([*numbers, 400_000])) <= 2000
     assert len(numbers) <= module.RECORDS_MAX
+
+
+def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 40_000)
+    (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
+    _, pairs = picked(tmp_path / "a.txt")
+    assert module.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * module.BYTES_MAX
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):
