@@ -695,9 +695,11 @@ def are_in_one_order(keys: list[Any]) -> bool:
 def are_mostly_different(keys: Indexed) -> bool:
     """Estimate from a sample whether most keys are different, so that a dict does not help.
 
-    In an even sample, that share of the repeated keys meets an equal one.
+    In a sample, that share of the repeated keys meets an equal one. Its distances vary, or else it
+    could miss keys that come in turn.
     """
-    sample = [keys[at] for at in range(0, len(keys), max(1, len(keys) // SAMPLE))]
+    step = max(1, len(keys) // SAMPLE)
+    sample = [keys[at + hash((at,)) % step] for at in range(0, len(keys) - step + 1, step)]
     twice = len(sample) - len(set(sample))
     return twice * len(keys) <= (1 - KEYS_SHARE_MIN) * len(sample) ** 2
 

@@ -135,6 +135,9 @@ TABLE_SAMPLE = 4
 LOOK_AT_PAIRS_LATER = 4
 """After each look at how many keys are different, the next comes at this many times the pairs."""
 
+LOOK_AT_TEXTS_LATER = 2
+"""The same for texts that are held as bytes. All so far are moved if they repeat."""
+
 
 def goes_by_pairs(functions: LoadedFunctions) -> bool:
     """Whether the map side can hold pairs instead of groups."""
@@ -269,6 +272,8 @@ class TableSide(PairSide):
     are ints, hardly repeat, or the job sorts. Needs the compiled part."""
 
     _table: GroupTable | PackedPairs | None = None
+    _has_texts = False
+    """Whether a table of texts was judged: then pairs can move between tables and bytes."""
 
     def run(self) -> HeldPairs:
         """Map everything. Returns a table, pairs or groups."""
@@ -300,17 +305,27 @@ class TableSide(PairSide):
             self._table = PackedPairs()
 
     def _look(self) -> None:
-        """Decide once, from the first pairs, whether to hold them otherwise. Raises NotPlain."""
+        """Decide from the pairs in memory whether to hold them otherwise. Raises NotPlain."""
         table = self._table
-        if isinstance(table, GroupTable) and len(table) >= TABLE_SAMPLE * self._look_at:
-            self._look_at = sys.maxsize
-            self._table = table.packed() or table
-        elif isinstance(table, PackedPairs) and len(table) >= self._look_at:
+        if table is None or len(table) < self._look_at:
+            return
+        if isinstance(table, GroupTable):
+            if len(table) >= TABLE_SAMPLE * self._look_at:
+                self._hold_texts(table.packed() or table)
+        elif self._has_texts:  # they can begin to repeat, as the ids of many sensors do
+            self._hold_texts(table.tabled() or table)
+        else:
             self._look_at = sys.maxsize
             if table.are_better_grouped():
                 self._leave_table()
                 assert self.pairs is not None
                 self._regroup(self.pairs)
+
+    def _hold_texts(self, table: GroupTable | PackedPairs) -> None:
+        """Continue with these pairs. A table stays until it is spilled."""
+        self._table, self._has_texts = table, True
+        is_packed = isinstance(table, PackedPairs)
+        self._look_at = LOOK_AT_TEXTS_LATER * len(table) if is_packed else sys.maxsize
 
     def _group_each(self, batch: Batch) -> None:
         """Map the records of a batch and take their pairs."""

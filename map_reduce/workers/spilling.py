@@ -71,7 +71,7 @@ LARGE_PAIR_BYTES = 64
 """Larger pairs are written without grouping them first."""
 
 ONCE_SHARE_MIN = 0.95
-"""If a table has so many keys for each pair, it saves too little to be worth its time."""
+"""If at least this share of the pairs have a new key, a table is not worth its time."""
 
 KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
 """Few enough to stay in the processor's cache until they are reduced."""
@@ -171,11 +171,15 @@ class GroupTable:
         return Segment(*self._table.listed())
 
     def packed(self) -> PackedPairs | None:
-        """A copy as packed pairs, if hardly any key repeats and all values are plain."""
+        """A copy as packed pairs, if hardly any key repeats, and all values are plain and have no
+        lists, which map might still fill."""
         if len(self) < ONCE_SHARE_MIN * self._table.logged():
             return None
         pairs, packed = Pairs(), PackedPairs()
         pairs.take(self.segment())
+        assert compiled is not None
+        if compiled.Pairs().dumped(pairs.values) is None:
+            return None
         left = packed.add(list(zip(pairs.keys, pairs.values, strict=True)))
         return packed if left is None else None
 
@@ -235,6 +239,17 @@ class PackedPairs:
             body, count = self._pairs.pickled(first, most, PIECE_BYTES)
             yield body, count
             first += count
+
+    def tabled(self) -> GroupTable | None:
+        """A copy as a table, if keys are str and repeat."""
+        if not self._pairs or type(self._pairs[0]) is not str or are_mostly_different(self._pairs):
+            return None
+        table = GroupTable()
+        for body, _ in self._pickled(0, len(self)):
+            keys, _, values = Segment.packed(body).lists
+            if table.add(list(zip(keys, values, strict=True))) is not None:
+                return None
+        return table
 
     def _as_lists(self) -> Pairs:
         pairs = Pairs()

@@ -260,8 +260,9 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     told = run(splits, prepared(lists, kept, None, True), [], Unbounded, 1)
     if pair_sides.compiled is None and sorted_on_reducing:
-        held = Pairs if held is PackedPairs else held
         sorted_on_reducing = len(set(keys)) == len(keys)
+        if held is PackedPairs:
+            held = Groups if len(keys) > 8 and not sorted_on_reducing else Pairs
     assert taken["map"][0] is held
     if sorted_on_reducing is not None:
         assert bool(taken["reduce"]) == sorted_on_reducing
@@ -276,7 +277,7 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
         ([(n, str(n)) for n in range(99)], Pairs),
         ([1, 2] * 50, Groups),
         (["a", "b"] * 50, GroupTable),
-        ([str(n // 2) for n in range(99)], GroupTable),
+        ([str(n // 4) for n in range(99)], GroupTable),
         ([*map(str, range(50)), 1], Pairs),
         ([*"ab" * 50, 1], Groups),
         (["a", None], Groups),
@@ -292,7 +293,13 @@ def test_when_it_is_taken_where_there_is_no_order(taken, keys, held):
     assert taken == {"map": [held] * 2, "reduce": 0}
 
 
-@pytest.mark.skipif(pair_sides.compiled is None, reason="tables are compiled")
+@pytest.fixture
+def with_tables():
+    if pair_sides.compiled is None:
+        pytest.skip("tables are compiled")
+
+
+@pytest.mark.usefixtures("with_tables")
 @pytest.mark.parametrize("map_", [lists, yields])
 @pytest.mark.parametrize(
     ("odd_at", "held"), [(None, PackedPairs), (1, GroupTable), (90, Pairs)], ids=str
@@ -305,6 +312,39 @@ def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map
     assert taken["map"] == [held] * 2
     with ordinary():
         assert got == run(*given)
+
+
+@pytest.mark.usefixtures("with_tables")
+@pytest.mark.parametrize("map_", [lists, yields])
+def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatch):
+    monkeypatch.setattr(pairs, "SAMPLE", 64)
+    splits = [[[(f"sensor {n % 41}", n)] for n in range(600)]] * 2
+    given = splits, prepared(map_, kept, None), [], Unbounded, 1
+    got = run(*given)
+    assert taken["map"] == [GroupTable] * 2
+    with ordinary():
+        assert got == run(*given)
+
+
+@pytest.mark.parametrize("period", [9973, 20_000, 50_021])
+def test_keys_that_come_in_turn_are_not_mostly_different(period, monkeypatch):
+    monkeypatch.setattr(pairs, "SAMPLE", 4096)
+    assert not are_mostly_different([n % period for n in range(5 * period)])
+    assert are_mostly_different(range(5 * period))
+
+
+@pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (0, [held])], ids=["", "nested"])
+def test_texts_with_lists_that_map_fills_later_stay_in_the_table(wrap):
+    def map_(number, record):
+        for n in range(record, record + 10):
+            held = []
+            yield str(n), wrap(held)
+            held.append(n)
+
+    splits = [[10, 20, 30, 40, 50, 60], [70, 80, 90]]
+    told = run(splits, prepared(map_, kept, None), [], Unbounded, 1)
+    found = dict(ast.literal_eval(told[-1][0]))
+    assert found == {str(n): [wrap([n])] for n in range(10, 100)}
 
 
 def test_not_where_there_is_a_combiner(taken):
