@@ -344,14 +344,15 @@ def _places_in(files: FileInput) -> int:
     """Return from how many places to take records: one for each partition, if places are cheap.
 
     If the input is in the order of its keys, all between two places becomes one partition."""
-    if files.stored or not of_rows.kind_of(files.format).is_text:
+    kind = of_rows.kind_of(files.format)
+    if files.stored or not (kind.is_text and kind.unit):
         return PLACES
     return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
 
 
 def _thinned(records: list[Picked]) -> list[Picked]:
     records = records[:: -(-len(records) // RECORDS_MAX) or 1]
-    return records[:: _size_bytes(records) // BYTES_MAX or 1]
+    return records[:: min(_size_bytes(records) // BYTES_MAX, len(records) // PLACES) or 1]
 
 
 def _size_bytes(record: Picked | list[Picked]) -> int:

@@ -8,6 +8,7 @@ import itertools
 import msgspec
 import pytest
 
+from map_reduce import WholeFiles
 from map_reduce.client import samples as module
 from map_reduce.client.inputs import RingInput, read_inputs
 from map_reduce.client.samples import picking
@@ -96,6 +97,14 @@ def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
     (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
     _, pairs = picked(tmp_path / "a.txt")
     assert module.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * module.BYTES_MAX
+
+
+def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 100_000)
+    for number in range(2 * module.PLACES):
+        (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
+    _, pairs = picked(WholeFiles(str(tmp_path / "*.txt")))
+    assert len(pairs) == module.PLACES
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):
