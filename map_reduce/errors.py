@@ -238,7 +238,7 @@ class _Repr(reprlib.Repr):
         self._left -= 1
         if self._left < 0:
             return "…"
-        if isinstance(x, list) and type(x).__name__ == "Values":  # read from disk
+        if isinstance(x, list) and type(x).__name__.endswith("Values"):  # read from disk
             return self.repr_list(x, level)
         return super().repr1(x, level)
 

@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
-VERSION = 14
+VERSION = 15
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -95,7 +95,14 @@ class CompiledPairs(Protocol):
 
     def add(self, pairs: Any, /) -> int | None:
         """Add a list of pairs. Returns None if all were added; otherwise the index of the first
-        that was not, because it is not plain, or its value is a long text that many pairs share."""
+        that was not, because it is not plain, its value is a long text that many pairs share, or
+        its value has a list that is also referenced elsewhere."""
+
+    def is_waiting(self) -> bool:
+        """Return whether the last ``add`` has stopped at a list that is referenced elsewhere."""
+
+    def add_final(self, pairs: Any, /) -> int | None:
+        """Do what ``add`` does, for pairs whose lists will not change any more."""
 
     def dumped(self, items: list[Any], /) -> bytes | None:
         """Return the pickle of a list whose items could be values, but have no lists in them. None

@@ -276,7 +276,7 @@ def in_order(
     values = list(values)
     if key is None:
         return _in_order(values, descending)
-    ranks = list(map(key, values))
+    ranks = [key(value) for value in values]  # map() would take a StopIteration for the end
 
     def order(ranked: Key | None) -> list[int]:
         by = ranks if ranked is None else list(map(ranked, ranks))

@@ -750,7 +750,7 @@ add_type(PyObject *module, PyType_Spec *spec)
 }
 
 /* To be raised with what these functions take and give; kernel.py has no use for another. */
-#define VERSION 14
+#define VERSION 15
 
 static int
 begin_module(PyObject *made)

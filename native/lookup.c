@@ -208,17 +208,33 @@ lookup_has(Lookup *lookup, PyObject *given)
 }
 
 static PyObject *
-lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs)
+value_or(Lookup *lookup, PyObject *given, PyObject *otherwise)
 {
-    if (nargs < 1 || nargs > 2) {
-        return PyErr_Format(PyExc_TypeError, "get takes a key and a default, not %zd arguments", nargs);
+    PyObject *value = value_of(lookup, given);
+    return value != NULL || PyErr_Occurred() ? value : Py_NewRef(otherwise);
+}
+
+/* get(key, default=None), as a Mapping has it: both can be passed by name. */
+static PyObject *
+lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs, PyObject *names)
+{
+    static const char *const parameters[] = {"key", "default"};
+    PyObject *given[2] = {nargs > 0 ? args[0] : NULL, nargs > 1 ? args[1] : NULL};
+    int fits = nargs <= 2;
+    for (Py_ssize_t at = 0; fits && names != NULL && at < PyTuple_GET_SIZE(names); at++) {
+        int place = PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[1]) == 0;
+        fits = given[place] == NULL &&
+               PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[place]) == 0;
+        given[place] = args[nargs + at];
     }
-    PyObject *value = value_of(lookup, args[0]);
-    return value != NULL || PyErr_Occurred() ? value : Py_NewRef(nargs == 2 ? args[1] : Py_None);
+    if (!fits || given[0] == NULL) {
+        return PyErr_Format(PyExc_TypeError, "get takes the arguments key and default, of which key is required");
+    }
+    return value_or(lookup, given[0], given[1] == NULL ? Py_None : given[1]);
 }
 
 static PyMethodDef methods[] = {
-    {"get", (PyCFunction)(void (*)(void))lookup_get, METH_FASTCALL, NULL},
+    {"get", (PyCFunction)(void (*)(void))lookup_get, METH_FASTCALL | METH_KEYWORDS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

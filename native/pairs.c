@@ -37,6 +37,7 @@ typedef struct {
     PyObject *known[KNOWN];
     size_t known_bytes;     /* that such texts have taken up when they came again */
     size_t held_bytes;
+    int is_waiting;         /* the last add() has stopped at a list that is referenced elsewhere */
 } Pairs;
 
 static const char *
@@ -353,9 +354,30 @@ write_value(Pairs *pairs, PyObject *value, int depth)
     return written;
 }
 
-/* 1: it is taken; 0: it is not plain, and nothing was done; -1: an exception. */
+/* Whether the value has a list that can be reached in another way than through the value's one reference.
+ * ``is_shared``: an object that contains the value can be. */
 static int
-add_pair(Pairs *pairs, PyObject *pair)
+has_shared_list(PyObject *value, int is_shared, int depth)
+{
+    int is_list = PyList_CheckExact(value);
+    if (depth > DEPTH_MAX || (!is_list && !PyTuple_CheckExact(value))) {
+        return 0;
+    }
+    is_shared = is_shared || Py_REFCNT(value) > 1;
+    if (is_list && is_shared) {
+        return 1;
+    }
+    for (Py_ssize_t at = 0; at < PySequence_Fast_GET_SIZE(value); at++) {
+        if (has_shared_list(PySequence_Fast_GET_ITEM(value, at), is_shared, depth + 1)) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+/* 1: it is taken; 0: it is not plain, or has to wait, and nothing was done; -1: an exception. */
+static int
+add_pair(Pairs *pairs, PyObject *pair, int is_final)
 {
     if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2) {
         return 0;
@@ -363,6 +385,10 @@ add_pair(Pairs *pairs, PyObject *pair)
     PyObject *key = PyTuple_GET_ITEM(pair, 0), *value = PyTuple_GET_ITEM(pair, 1);
     int kind = PyUnicode_CheckExact(key) ? TEXTS : PyLong_CheckExact(key) ? INTS : NO_ITEM;
     if (kind == NO_ITEM || (pairs->kind != NO_ITEM && pairs->kind != kind)) {
+        return 0;
+    }
+    if (!is_final && has_shared_list(value, Py_REFCNT(pair) > 1, 0)) {
+        pairs->is_waiting = 1;
         return 0;
     }
     Growing *made = &pairs->made;
@@ -392,8 +418,9 @@ add_pair(Pairs *pairs, PyObject *pair)
 }
 
 static PyObject *
-pairs_add(Pairs *pairs, PyObject *given)
+add_pairs(Pairs *pairs, PyObject *given, int is_final)
 {
+    pairs->is_waiting = 0;
     if (!PyList_CheckExact(given) || pairs->held != NULL) {
         return PyLong_FromLong(0);
     }
@@ -402,8 +429,9 @@ pairs_add(Pairs *pairs, PyObject *given)
     }
     Py_ssize_t done = 0;
     while (done < PyList_GET_SIZE(given)) {
-        int taken = add_pair(pairs, PyList_GET_ITEM(given, done));
+        int taken = add_pair(pairs, PyList_GET_ITEM(given, done), is_final);
         if (taken == 0) {
+            count_held(pairs);
             return PyLong_FromSsize_t(done);
         }
         if (taken < 0 || breathe(++done) < 0) {
@@ -412,6 +440,24 @@ pairs_add(Pairs *pairs, PyObject *given)
     }
     count_held(pairs);
     Py_RETURN_NONE;
+}
+
+static PyObject *
+pairs_add(Pairs *pairs, PyObject *given)
+{
+    return add_pairs(pairs, given, 0);
+}
+
+static PyObject *
+pairs_add_final(Pairs *pairs, PyObject *given)
+{
+    return add_pairs(pairs, given, 1);
+}
+
+static PyObject *
+pairs_is_waiting(Pairs *pairs, PyObject *Py_UNUSED(nothing))
+{
+    return PyBool_FromLong(pairs->is_waiting);
 }
 
 /* Whether it can be written without a list: if others have the same one, they are to have it after reading, too. */
@@ -842,6 +888,8 @@ pairs_length(Pairs *pairs)
 
 static PyMethodDef methods[] = {
     METHOD(add, METH_O),
+    METHOD(add_final, METH_O),
+    METHOD(is_waiting, METH_NOARGS),
     METHOD(dumped, METH_O),
     METHOD(take, METH_O),
     METHOD(sort, METH_NOARGS),

@@ -16,6 +16,8 @@
  * - pickled() copies items into segments. groups() creates the objects of some keys and their values for reduce.
  * - Keys must be all str, or all ints of 64 bits, and values must have items. At the first other pair, the
  *   Python code continues with lists. It also does if many pairs share a long text, which pickle writes once.
+ * - map can fill a list after it has given it. So add() stops at a list that is also referenced elsewhere. The
+ *   Python code tries again later, and calls add_final() when map has ended.
  */
 
 #ifndef MAP_REDUCE_PAIRS_H

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import BadKeyError
 from map_reduce.kernel import compiled
-from map_reduce.pickling.results import Broadcast
+from map_reduce.pickling.results import Broadcast, BroadcastDict
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="installed without the compiled part")
 
@@ -62,6 +62,24 @@ def test_it_answers_as_a_dict_does(results, asked):
     assert (len(held), [*held.items()], held) == (len(results), [*results.items()], results)
 
 
+@pytest.mark.parametrize("value", [1, "text"], ids=["looked up in bytes", "a dict"])
+@pytest.mark.parametrize("was_read", [False, True])
+def test_it_has_the_same_methods_in_the_script_and_in_workers(value, was_read):
+    in_script = Broadcast(pickles_of({"a": value}), "job")
+    if was_read:
+        in_script.as_dict()
+    for held in pickle.loads(pickle.dumps(in_script)), in_script:
+        assert held.get("z", default=0) == held.get(default=0, key="z") == 0
+        assert held.get(key="a") == value
+        assert held.copy() | {"b": 2} == held | {"b": 2} == {"b": 2} | held == {"a": value, "b": 2}
+        assert list(reversed(held)) == ["a"]
+        for wrong in {"default": 0}, {"key": "a", "otherwise": 0}:
+            with pytest.raises(TypeError):
+                held.get(**wrong)
+        with pytest.raises(TypeError):
+            held.get("a", key="a")
+
+
 def test_keys_of_other_plain_types_need_no_dict():
     held = arrived(pickles_of({"a": 1, 1: 2}))
     assert [*map(held.get, [None, b"a", ("a",), 2**70, True])] == [None] * 4 + [2]
@@ -89,7 +107,7 @@ def test_many_keys():
 )
 def test_other_results_become_a_dict(results):
     held = arrived(pickles_of({"first": 1, **results}))
-    assert (type(held), held) == (dict, {"first": 1, **results})
+    assert (type(held), held) == (BroadcastDict, {"first": 1, **results})
 
 
 def test_equal_keys_are_told_of():

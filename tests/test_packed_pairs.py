@@ -73,7 +73,7 @@ lists_of_pairs = st.one_of(
 
 def held(pairs):
     made = loops.Pairs()
-    assert made.add(pairs) is None
+    assert made.add_final(pairs) is None
     assert len(made) == len(pairs)
     return made
 
@@ -190,8 +190,8 @@ def test_counts_that_do_not_fit_are_refused(counts):
 @given(lists_of_pairs, odd_pairs, lists_of_pairs)
 def test_they_are_taken_up_to_one_that_is_not_plain(before, odd, after):
     made = loops.Pairs()
-    assert made.add([*before, odd, *after]) == len(before)
-    assert made.add(before) is None
+    assert made.add_final([*before, odd, *after]) == len(before)
+    assert made.add_final(before) is None
     assert repr(pairs_in(pieces_of(made))) == repr(before * 2)
 
 
@@ -219,12 +219,12 @@ def test_other_items_are_for_pickle(odd):
 
 
 def test_keys_are_of_one_type():
-    assert held([("a", 1)]).add([("b", 1), (1, 1)]) == 1
-    assert held([(1, 1)]).add([("b", 1)]) == 0
+    assert held([("a", 1)]).add_final([("b", 1), (1, 1)]) == 1
+    assert held([(1, 1)]).add_final([("b", 1)]) == 0
     taken = loops.Pairs()
     assert taken.take(pieces_of(held([("a", 1)]))[0])
     assert not taken.take(pieces_of(held([(1, 1)]))[0])
-    assert taken.add([("b", 1)]) == 0
+    assert taken.add_final([("b", 1)]) == 0
     assert not held([("a", 1)]).take(pieces_of(held([("a", 1)]))[0])
     assert groups_of(taken, in_order=True) == [("a", [1])]
 
@@ -232,7 +232,7 @@ def test_keys_are_of_one_type():
 def test_a_long_text_that_comes_again_and_again_is_for_pickle():
     same, long = "x" * 5000, "y" * 40
     for value in (same, (1, same), [[same, None]]):
-        assert 10 < loops.Pairs().add([(str(n), value) for n in range(99)]) < 20
+        assert 10 < loops.Pairs().add_final([(str(n), value) for n in range(99)]) < 20
     assert held([(str(n), long[:-1] + str(n)) for n in range(9999)])
     assert held([(str(n), same[:20]) for n in range(9999)])
 
@@ -240,7 +240,7 @@ def test_a_long_text_that_comes_again_and_again_is_for_pickle():
 def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
     texts = [f"word {n}" for n in range(1500)]
     for value in (texts, b"x" * 5000, ("a" * 20_000, "b" * 20_000)):
-        assert loops.Pairs().add([(str(n), value) for n in range(1500)]) < 20
+        assert loops.Pairs().add_final([(str(n), value) for n in range(1500)]) < 20
     assert held([(str(n), ("short", 1)) for n in range(9999)])  # a constant
 
 
@@ -249,7 +249,7 @@ def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
 def test_a_refused_pair_leaves_the_others_as_they_were(count, size):
     pairs = [(n, f"value {n}") for n in range(count)]
     made = loops.Pairs()
-    assert made.add([*pairs, (count, ("page " * size, {}))]) == count
+    assert made.add_final([*pairs, (count, ("page " * size, {}))]) == count
     made.sort()
     assert [*made] == [n for n, _ in pairs]
     assert groups_of(made, in_order=True) == [(key, [value]) for key, value in pairs]
@@ -302,11 +302,11 @@ def test_damage_in_a_key_is_reported_as_such_whatever_its_values_are():
 def test_values_may_be_nested_but_not_deeply():
     nested: Any = 1
     for depth in range(12):
-        assert loops.Pairs().add([("a", nested)]) == (None if depth <= 8 else 0)
+        assert loops.Pairs().add_final([("a", nested)]) == (None if depth <= 8 else 0)
         nested = (nested,) if depth % 2 else [nested]
     itself: list[Any] = []
     itself.append(itself)
-    assert loops.Pairs().add([("a", itself)]) == 0
+    assert loops.Pairs().add_final([("a", itself)]) == 0
 
 
 def test_places_that_are_not_there_are_refused():
@@ -330,7 +330,7 @@ def test_no_reference_is_lost_or_kept_nor_memory():
     held_bytes = loops.Table.held_bytes()
     for _ in range(100):
         made = held([(key, value), (key, 1.5)] * 20)
-        made.add([(key, big), (key, value)])
+        made.add_final([(key, big), (key, value)])
         made.deal(3, 7)
         taken = loops.Pairs()
         assert taken.take(memoryview(pieces_of(made, most=99)[0]))
@@ -363,3 +363,14 @@ def test_long_texts_that_begin_alike_sort_on_a_small_stack():
     finally:
         threading.stack_size(before)
     assert [len(key) for key in made] == sorted(map(len, keys))
+
+
+def test_a_list_that_is_referenced_elsewhere_waits():
+    made, row = loops.Pairs(), []
+    pairs = [("a", [1]), ("b", (0, row)), ("c", [3])]
+    assert (made.add(pairs), made.is_waiting()) == (1, True)
+    del row
+    assert (made.add([("d", {4})]), made.is_waiting()) == (0, False)
+    del pairs[0]
+    assert made.add(pairs) is None
+    assert len(made) == 3

@@ -61,7 +61,15 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.pickling.results import Broadcast, Lists, are_plain, dict_from, dict_in, lists_in
+from map_reduce.pickling.results import (
+    Broadcast,
+    BroadcastDict,
+    Lists,
+    are_plain,
+    dict_from,
+    dict_in,
+    lists_in,
+)
 from map_reduce.ring.lookup import replica_group
 from map_reduce.server.access import Access
 from map_reduce.tuples import NamedTuple
@@ -607,7 +615,8 @@ class JobHandle(InRing):
                 else:
                     self._results = dict_from(parts, self.id, unpickle_next)
                 self._fetched(status)
-            return self._results
+            results = self._results
+            return BroadcastDict(results) if isinstance(results, dict) else results
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the results of :meth:`result` as a :class:`pyarrow.Table`.

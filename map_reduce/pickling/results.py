@@ -131,6 +131,15 @@ def dict_from(parts: Parts, job_id: str, load_next: LoadNext = pickle.load) -> d
     return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
 
 
+class BroadcastDict(dict[Any, Any]):
+    """A broadcast that is a dict. Its ``get`` takes arguments by name, as that of the others."""
+
+    __slots__ = ()
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return dict.get(self, key, default)
+
+
 class Broadcast(Mapping[Any, Any]):
     """The plain results of a job, as a mapping that is quick to pickle."""
 
@@ -163,13 +172,25 @@ class Broadcast(Mapping[Any, Any]):
     def values(self) -> ValuesView[Any]:
         return self.as_dict().values()
 
+    def __reversed__(self) -> Iterator[Any]:
+        return reversed(self.as_dict().keys())
+
+    def copy(self) -> dict[Any, Any]:
+        return self.as_dict().copy()
+
+    def __or__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
+        return {**self.as_dict(), **other}
+
+    def __ror__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
+        return {**other, **self.as_dict()}
+
     def __repr__(self) -> str:
         return f"<Broadcast of job {self._job_id}: {len(self):,} results>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         held = self._held
         if isinstance(held, dict):
-            return dict, (), None, None, iter(held.items())
+            return BroadcastDict, (), None, None, iter(held.items())
         return arrived, (held, self._job_id)
 
 
@@ -178,7 +199,7 @@ def arrived(parts: Parts, job_id: str) -> Mapping[Any, Any]:
     if compiled is not None:
         with suppress(ValueError):
             return _indexed()(parts, job_id)
-    return dict_from(parts, job_id)
+    return BroadcastDict(dict_from(parts, job_id))
 
 
 @cache

@@ -84,7 +84,6 @@ from map_reduce.workers.calling import (
     NO_PAIR,
     PAIRS_AT_FIRST,
     PAIRS_PER_SWEEP,
-    VALUES_PER_KEY,
     MapOutputWriter,
     MapSide,
     NotPlain,
@@ -112,6 +111,7 @@ from map_reduce.workers.reading import (
     name_of,
     origin_of,
     remembering,
+    snapshot,
 )
 from map_reduce.workers.segments import (
     SCALARS,
@@ -240,8 +240,7 @@ class GuardedMapSide(MapSide):
                 pairs = self._grouped(position, key, value)
                 pairs_since_sweep += pairs
                 pairs_since_look += pairs
-                if combines and pairs_since_sweep >= max(PAIRS_PER_SWEEP, 4 * len(self.groups)):
-                    self._combine(VALUES_PER_KEY)
+                if combines and self._sweep_if_due(pairs_since_sweep):
                     pairs_since_sweep = 0
                 if pairs_since_look >= pace.now:
                     if pace.look(pairs_since_look):
@@ -268,7 +267,7 @@ class GuardedMapSide(MapSide):
         counted = guard.counts()
         pair = NO_PAIR
         try:
-            pairs = list(self._functions.map(key, value))
+            pairs = snapshot(iter(self._functions.map(key, value)))
             for pair in pairs:
                 self._check(pair)
             lists = self._lists_of([pair[0] for pair in pairs])

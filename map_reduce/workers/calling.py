@@ -25,6 +25,7 @@ happens elsewhere:
 - Memory is also checked between stretches: of records, since each gives a list that is in memory
   anyway, or of pairs if map yields them or a combiner runs. Over the limit, the groups go to disk
   as a run (``spilling.py``), and grouping starts again with none.
+- Values that map can still change are neither combined nor spilled (``unfinished.py``).
 - The current record is determined only after an error.
 
 Two silent errors are prevented. A StopIteration that escapes from the user's map would look like
@@ -81,7 +82,7 @@ from map_reduce.workers.keys import (
     method_of,
 )
 from map_reduce.workers.memory import Gauge, Pace
-from map_reduce.workers.partitions import RangePartitioner, sorted_keys
+from map_reduce.workers.partitions import Pairs, RangePartitioner, sorted_keys
 from map_reduce.workers.port import SMALL_BYTES_MAX
 from map_reduce.workers.reading import (
     LOOK_AFTER_S,
@@ -115,6 +116,7 @@ from map_reduce.workers.spilling import (
     whole,
 )
 from map_reduce.workers.telling import Spot, Stopped, shown
+from map_reduce.workers.unfinished import ChangeDetector, take_from_groups
 
 CO_GENERATOR = 0x20  # as in ``inspect``, which takes long to import
 LOOK_INTERVAL_S = 0.05
@@ -386,6 +388,8 @@ class MapSide:
         self._tracker = tracker
         tracker.origin = self._origin
         self._note = note
+        self._changes = ChangeDetector()
+        self._uncombined = 0  # how many unfinished values the last sweep has left
         self._reading = False
         self._batch = Batch([], [], [], 0)
         self._rest: Iterator[Any] = iter([])
@@ -432,8 +436,7 @@ class MapSide:
         pairs_since_sweep = 0
         while self._group(islice(pairs, done := pace.now)):
             pairs_since_sweep += done
-            if pairs_since_sweep >= max(PAIRS_PER_SWEEP, 4 * len(self.groups)):
-                self._combine(VALUES_PER_KEY)
+            if self._sweep_if_due(pairs_since_sweep):
                 pairs_since_sweep = 0
             if pace.look(done):
                 self._make_room()
@@ -450,6 +453,7 @@ class MapSide:
         while self._group(islice(pairs, done := pace.now)):
             if pace.look(done):
                 self._make_room()
+        self._changes.check()
 
     def _make_room(self) -> None:
         """Spill. The time counts for no record: else the rest of the split would be given back."""
@@ -458,12 +462,24 @@ class MapSide:
             self._spill()
 
     def _spill(self) -> None:
-        """Write all groups to disk, unless combining has made enough room."""
-        if self._functions.combine is not None:
+        """Write the groups to disk, unless combining makes enough room. Values that map can still
+        change stay in memory if that is possible."""
+        unfinished, can_stay = take_from_groups(self.groups)
+        if not can_stay:
+            self._put_back(unfinished)
+        combines = self._functions.combine is not None
+        if combines:
             self._combine(1)
-            if self._spiller.gauge.is_eased():
-                return
-        self._spiller.spill(self.groups, plain=not self.groups.irregular)
+        if not (can_stay and combines and self._spiller.gauge.is_eased()):
+            self._spiller.spill(self.groups, plain=not self.groups.irregular)
+        if can_stay:
+            self._put_back(unfinished)
+        else:
+            self._changes.watch(unfinished.values)
+
+    def _put_back(self, pairs: Pairs) -> None:
+        for key, value in zip(pairs.keys, pairs.values, strict=True):
+            self.groups[key].append(value)
 
     # ------------------------------------------------------------------ the inner loop
 
@@ -578,6 +594,16 @@ class MapSide:
             yield value
 
     # ------------------------------------------------------------------ combining
+
+    def _sweep_if_due(self, new_pairs: int) -> bool:
+        """Combine long lists if enough pairs have come. Returns whether it was time."""
+        if new_pairs < max(PAIRS_PER_SWEEP, 4 * len(self.groups), self._uncombined):
+            return False
+        unfinished = take_from_groups(self.groups).pairs
+        self._combine(VALUES_PER_KEY)
+        self._put_back(unfinished)
+        self._uncombined = len(unfinished)
+        return True
 
     def _combine(self, length_max: int) -> None:
         """Combine lists that are longer than ``length_max``."""
@@ -848,6 +874,7 @@ class ReduceSide:
         self._gauge = gauge
         self._folder = folder
         self._pace = Pace(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
+        self._sample_of_part: list[Any] = []  # keys of the part on disk that is grouped next
 
     def add(self, segments: Iterable[tuple[Header, Segment, str]]) -> None:
         """Reduce one partition. Each segment comes with its source, for messages.
@@ -903,7 +930,8 @@ class ReduceSide:
 
     def _overflow(self, level: int, merges: bool) -> Overflow:
         sorts = self._functions.sorts
-        return Overflow(self._gauge, self._folder, level, sorts, sorts and merges)
+        sample = self._sample_of_part if level > 1 else []
+        return Overflow(self._gauge, self._folder, level, sorts, sorts and merges, sample)
 
     def _gather(
         self, segments: Iterator[tuple[int, Segment]], groups: Groups, overflow: Overflow
@@ -944,6 +972,7 @@ class ReduceSide:
         self.spilled_bytes += overflow.bytes
         groups.update(carried)
         shares = _shares(groups, overflow.ranges, runs.partitions)
+        samples = overflow.samples_of_parts()
         self._reduce(groups, before, before if runs.runs else to)
         done = 0
         for part in range(runs.partitions if runs.runs else 0):
@@ -951,6 +980,7 @@ class ReduceSide:
             done += runs.bytes_of(part)
             last = before + (to - before) * done // runs.bytes
             parted = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(part))
+            self._sample_of_part = samples[part]
             self._group(parted, overflow.level + 1, first, last, shares[part])
 
     def _reduce_merged(

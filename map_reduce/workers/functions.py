@@ -132,7 +132,7 @@ class InOrder:
         if len(values) > 1:
             try:
                 if isinstance(values, Values):
-                    values = self._on_disk(values)
+                    self._sort_on_disk(values)
                 else:
                     values = in_order(values, self.key)
             except IncomparableError as error:
@@ -141,13 +141,13 @@ class InOrder:
                 ) from None
         return self.reduce(key, values)  # type: ignore[arg-type]
 
-    def _on_disk(self, values: Values) -> Values:
+    def _sort_on_disk(self, values: Values) -> None:
         """Sort values that do not fit in memory: parts are sorted and then merged."""
         by = self.key
         ranks: set[Key | None] = set()
 
         def sort(part: list[Any]) -> list[Any]:
-            ranks.add(ranks_of(part if by is None else [*map(by, part)]))
+            ranks.add(ranks_of(part if by is None else [by(value) for value in part]))
             return in_order(part, by)
 
         def merged_by() -> Key | None:
@@ -157,7 +157,7 @@ class InOrder:
                 return by or ranked
             return lambda value: ranked(by(value))
 
-        return values.in_order(sort, merged_by)
+        values.sort_with(sort, merged_by)
 
 
 def prepare(functions: LoadedFunctions, folder: Path) -> None:

@@ -102,6 +102,9 @@ BYTES_PER_OBJECT = 96
 class Gauge(Protocol):
     """Tells when data in memory must be written to disk."""
 
+    bound_bytes: int
+    """How much memory the process can use before it spills."""
+
     def is_over(self) -> bool:
         """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
 
@@ -139,7 +142,7 @@ class MemoryGauge:
         self._looks = 0
         self._held_bytes = 0
         self._step = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
-        self._asked = bound_bytes
+        self.bound_bytes = bound_bytes
         self._taken = self._seen = self._least = self._bound = -1  # not measured yet
         self._share = 1.0 / max(1, bound_bytes)
 
@@ -171,7 +174,7 @@ class MemoryGauge:
     def _begin_at(self, taken: int) -> None:
         self._taken = self._seen = taken
         self._least = taken + self._step
-        self._bound = max(self._asked, self._least)
+        self._bound = max(self.bound_bytes, self._least)
 
     def grown(self) -> float:
         before, self._taken = self._taken, self._seen
@@ -180,6 +183,8 @@ class MemoryGauge:
 
 class Unbounded:
     """A gauge that never asks for a write to disk."""
+
+    bound_bytes = sys.maxsize
 
     def is_over(self) -> bool:
         return False

@@ -12,7 +12,7 @@ import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import accumulate, chain, compress, count, islice, pairwise, repeat, zip_longest
@@ -98,16 +98,6 @@ class RangePartitioner:
             FunctionError: a key does not unpickle in this process.
         """
         return cls(load(pickled, "keys of the job")[0] if pickled else [])
-
-    @classmethod
-    def evenly(cls, groups: Mapping[Any, Any], ranges: int) -> RangePartitioner:
-        """At most ``ranges`` ranges, with about equally many of these keys.
-
-        Raises:
-            Stopped: two keys have no order.
-        """
-        keys = sorted_keys(groups)
-        return cls(_quantiles(keys, [1] * len(keys), ranges))
 
     @classmethod
     def cut(cls, ordered: list[Any], ranges: int) -> RangePartitioner:

@@ -637,9 +637,10 @@ class Remembering:
 
     def _remembered(self, result: Any, given: list[Any]) -> Any:
         if type(result) in (list, tuple):
+            result = snapshot(result)
             self._pairs += len(result)
         elif isinstance(result, Iterator):  # it can be read only once
-            pairs = list(islice(result, PAIRS_MAX))
+            pairs = snapshot(islice(result, PAIRS_MAX))
             self._pairs += len(pairs)
             result = _Pairs(pairs) if len(pairs) < PAIRS_MAX else chain(pairs, result)
         else:
@@ -670,6 +671,12 @@ class Remembering:
 
     def forget(self) -> None:
         self._given = None
+
+
+def snapshot(pairs: Iterable[Any]) -> list[Any]:
+    """Return a new list of the pairs, in which those that are lists are copies: map can use its own
+    lists again for the next pairs."""
+    return [pair[:] if type(pair) is list else pair for pair in pairs]
 
 
 class _Pairs:

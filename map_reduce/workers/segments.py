@@ -40,7 +40,7 @@ from map_reduce.errors import (
 )
 from map_reduce.formats import encoded as bytes_of_lines
 from map_reduce.formats import line_of, packer, split_format
-from map_reduce.kernel import compiled
+from map_reduce.kernel import compiled, kinds_of
 from map_reduce.late import Late
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.work import BlockRef, OutputPart
@@ -349,7 +349,7 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
     Raises:
         Exception: whatever user classes raise on being pickled.
     """
-    if compiled is not None and not any(map(_repeats_texts, lists[apart:])):
+    if compiled is not None and not any(map(_repeats_objects, lists[apart:])):
         data = compiled.dump_lists(lists)
         if data is not None:
             return data
@@ -417,6 +417,17 @@ def pickles(value: Any) -> str:
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         return f"{type(error).__name__}: {error}"
     return ""
+
+
+def _repeats_objects(values: list[Any]) -> bool:
+    """Whether the values need pickle's memo: to stay small, or so that a list that is among them
+    twice is one list after loading, too."""
+    if _repeats_texts(values):
+        return True
+    if list not in kinds_of(values):
+        return False
+    lists = [id(value) for value in values if type(value) is list]
+    return len(set(lists)) < len(lists)
 
 
 def _repeats_texts(values: list[Any]) -> bool:

@@ -79,6 +79,7 @@ from map_reduce.workers.partitions import (
     sorted_keys,
 )
 from map_reduce.workers.reading import Batch, Lump, is_numbered, users_own
+from map_reduce.workers.references import can_change, has_repeated_objects
 from map_reduce.workers.segments import Header, Segment, format_of, unformatted
 from map_reduce.workers.spilling import (
     KEYS_AT_A_TIME,
@@ -94,6 +95,7 @@ from map_reduce.workers.spilling import (
     moved,
 )
 from map_reduce.workers.telling import Stopped
+from map_reduce.workers.unfinished import take_from_pairs
 
 # ----------------------------------------------------------------------
 # A shortcut for jobs that have mostly different keys.
@@ -107,7 +109,8 @@ from map_reduce.workers.telling import Stopped
 #
 # While keys are str that repeat, a table written in C takes the pairs (``spilling.py``). If they
 # hardly repeat, or are ints, or the job sorts, pairs are stored as bytes, in the form that segments
-# have. The reduce task sorts these bytes and creates the objects of a few keys at a time.
+# have. The reduce task sorts these bytes and creates the objects of a few keys at a time. A pair
+# with a list that map still holds waits until map has released the list, or has ended.
 #
 # In a job that sorts, pairs do not need grouping before they are sorted (``partitions.py``)::
 #
@@ -165,11 +168,20 @@ class PairSide(MapSide):
         return self.groups if self.pairs is None else self._sorted(self.pairs)
 
     def _spill(self) -> None:
-        if self.pairs is None or self._sorted(self.pairs) is not self.pairs:
+        pairs = self.pairs
+        if pairs is None or self._sorted(pairs) is not pairs:
+            del pairs  # its references would count as those of user code
             super()._spill()
             return
-        self._spiller.spill(self.pairs)
+        unfinished, can_stay = take_from_pairs(pairs)
+        self._spiller.spill(pairs)
         self._look_at = SAMPLE
+        if can_stay:
+            self.pairs = unfinished
+        else:
+            pairs.add(unfinished.keys, unfinished.values)
+            self._spiller.spill(pairs)
+            self._changes.watch(unfinished.values)
 
     def _sorted(self, pairs: Pairs) -> HeldPairs:
         """Sort the pairs if the job sorts. Returns groups if they cannot be sorted."""
@@ -275,26 +287,49 @@ class TableSide(PairSide):
     _has_texts = False
     """Whether a table of texts was judged: then pairs can move between tables and bytes."""
 
+    _waiting: list[Any]
+    """Pairs that follow those in the table. The first has a list that map can still change."""
+
     def run(self) -> HeldPairs:
         """Map everything. Returns a table, pairs or groups."""
         self._table = PackedPairs() if self._functions.sorts else GroupTable()
+        self._waiting = []
         held = super().run()
         return held if self._table is None else self._table
 
+    def _collect(self) -> None:
+        super()._collect()
+        if self._waiting:
+            table, waiting = self._table, self._waiting
+            if isinstance(table, PackedPairs) and not has_repeated_objects(waiting):
+                del waiting[: table.add_final(waiting)]
+            if waiting:
+                self._leave_table()
+
     def _spill(self) -> None:
-        if self._table is None:
-            super()._spill()
-        else:
-            self._spiller.spill(self._table)
+        table = self._table
+        if isinstance(table, GroupTable) and can_change(table.segment().values):
+            self._leave_table()
+            table.clear()
+        elif table is not None:
+            spilled = len(table)
+            self._spiller.spill(table)
             self._look_at = SAMPLE
+            if len(self._waiting) <= spilled:
+                return
+            self._leave_table()
+        super()._spill()
 
     def _leave_table(self, odd: Any = None) -> None:
-        """Move the table's pairs into lists, and continue with those.
+        """Move the table's pairs and the waiting ones into lists, and continue with those.
 
         If the table is empty, and its first pair has an int as key, continue with packed pairs.
 
         Args:
             odd: the pair that the table did not accept.
+
+        Raises:
+            NotPlain: a waiting pair needs care.
         """
         table, self._table = self._table, None
         self._look_at = SAMPLE
@@ -303,6 +338,12 @@ class TableSide(PairSide):
             self.pairs.take(table.segment())
         elif isinstance(table, GroupTable) and _is_pair(odd) and type(odd[0]) is int:
             self._table = PackedPairs()
+            return
+        waiting, self._waiting = self._waiting, []
+        if not all(map(_is_pair, waiting)):
+            raise NotPlain
+        if waiting:
+            self._keep(_keys_of(waiting), [value for _, value in waiting])
 
     def _look(self) -> None:
         """Decide from the pairs in memory whether to hold them otherwise. Raises NotPlain."""
@@ -318,8 +359,8 @@ class TableSide(PairSide):
             self._look_at = sys.maxsize
             if table.are_better_grouped():
                 self._leave_table()
-                assert self.pairs is not None
-                self._regroup(self.pairs)
+                if self.pairs is not None:
+                    self._regroup(self.pairs)
 
     def _hold_texts(self, table: GroupTable | PackedPairs) -> None:
         """Continue with these pairs. A table stays until it is spilled."""
@@ -331,6 +372,9 @@ class TableSide(PairSide):
         """Map the records of a batch and take their pairs."""
         if self._table is None:
             super()._group_each(batch)
+            return
+        if self._waiting:
+            self._group(chain.from_iterable(self._results_of(batch)))
             return
         map_, add = self._functions.map, self._table.add
         keys = iter(batch.keys)
@@ -347,7 +391,8 @@ class TableSide(PairSide):
         if left is None:
             self._look()
             return
-        self._leave_table(odd)
+        if not _is_waiting(self._table):
+            self._leave_table(odd)
         rest = self._results_of(batch._replace(keys=[*keys]))
         self._group(chain(left, chain.from_iterable(rest)))
 
@@ -355,28 +400,43 @@ class TableSide(PairSide):
         """Take the pairs. Returns whether there were any."""
         seen = False
         while self._table is not None:
-            some: list[Any] = []
+            before = len(self._waiting)
             failed = None
             try:
-                some.extend(islice(pairs, PAIRS_AT_A_TIME))
+                self._waiting.extend(islice(pairs, PAIRS_AT_A_TIME))
             except BaseException as error:
                 if self._reading or isinstance(error, Stopped):
                     raise
                 failed = error
-            done = self._table.add(some)
-            if done is not None and (failed or not all(map(_is_pair, islice(some, done, None)))):
-                raise NotPlain from failed  # the ordinary way finds the record to blame
+            has_ended = len(self._waiting) == before
             if failed is not None:
+                self._add_waiting()
+                if not (all(map(_is_pair, self._waiting)) and are_plain(_keys_of(self._waiting))):
+                    raise NotPlain from failed  # the ordinary way finds the record to blame
                 raise self._stopped(failed, NO_PAIR) from failed
-            if done is not None:
-                self._leave_table(some[done])
-                pairs = chain(some[done:], pairs)
-            elif not some:
+            self._add_waiting()
+            if has_ended:
                 return seen
-            else:
-                self._look()
+            self._look()
             seen = True
         return super()._group(pairs) or seen
+
+    def _add_waiting(self) -> None:
+        """Add waiting pairs to the table, up to one that map can still change. Leave the table at
+        a pair that it does not accept. Raises NotPlain."""
+        while (table := self._table) is not None:
+            del self._waiting[: table.add(self._waiting)]  # None: all
+            if not self._waiting or _is_waiting(table):
+                return
+            self._leave_table(self._waiting[0])
+
+
+def _is_waiting(table: GroupTable | PackedPairs) -> bool:
+    return isinstance(table, PackedPairs) and table.is_waiting()
+
+
+def _keys_of(pairs: list[Any]) -> list[Any]:
+    return [key for key, _ in pairs]
 
 
 def _is_pair(given: Any) -> bool:

@@ -26,9 +26,9 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from itertools import accumulate, chain, pairwise, repeat
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from itertools import accumulate, chain, islice, pairwise, repeat
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -60,7 +60,8 @@ from map_reduce.workers.segments import (
     header_of,
     with_header,
 )
-from map_reduce.workers.values import StoredValues, ValueFile
+from map_reduce.workers.value_file import ValueFile
+from map_reduce.workers.values import StoredValues
 
 _SEED_BYTES = 16
 
@@ -188,13 +189,14 @@ class PackedPairs:
     """Pairs whose keys are all str, or all ints, as bytes. Needs the compiled part.
 
     Attributes:
-        add: see ``kernel.CompiledPairs``.
+        add, add_final, is_waiting: see ``kernel.CompiledPairs``.
     """
 
     def __init__(self) -> None:
         assert compiled is not None
         self._pairs = compiled.Pairs()
-        self.add = self._pairs.add
+        self.add, self.add_final = self._pairs.add, self._pairs.add_final
+        self.is_waiting = self._pairs.is_waiting
 
     def __len__(self) -> int:
         return len(self._pairs)
@@ -533,8 +535,9 @@ def never() -> Spiller:
 #
 # In a job that sorts, runs are sorted by key and merged (see above), in one pass for any order of
 # keys. That requires keys whose order agrees with their equality. Otherwise the parts are ranges of
-# keys, chosen from the keys so far, and are reduced in order. Keys whose values are in the file are
-# reduced with the part in whose range they are.
+# keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values are in
+# the file are reduced with the part in whose range they are. If keys come in order, nearly all are
+# in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
 
 
 PARTS = 32
@@ -544,8 +547,10 @@ LARGE_SHARE = 8
 """A key has a large share if it has more than one in this many of all values."""
 
 RANGE_LEVELS_MAX = 64
-"""Ranges are chosen from the keys so far. If keys come in order, all later ones are in the last
-range, so ranges may have to be divided this many times."""
+"""How often a range of keys can be divided."""
+
+SAMPLE_KEYS_PER_RUN, SAMPLE_KEYS_MAX = 1 << 6, 1 << 12
+"""How many keys of each run are added to the sample, and at which size it is halved."""
 
 FEW_KEYS = 16
 """If there are no more keys than this, each has a large share."""
@@ -559,6 +564,7 @@ class Overflow:
         level: how often its keys were divided by their hashes, from 1.
         sorts: whether the parts are ranges of keys, in order.
         merges: whether to sort and merge runs, if the keys allow it.
+        sample: some of the keys that will come, if they are known.
 
     Attributes:
         ranges: the parts' ranges in a job that sorts, once a run was written.
@@ -567,14 +573,22 @@ class Overflow:
     """
 
     def __init__(
-        self, gauge: Gauge, folder: Path, level: int, sorts: bool = False, merges: bool = False
+        self,
+        gauge: Gauge,
+        folder: Path,
+        level: int,
+        sorts: bool = False,
+        merges: bool = False,
+        sample: Iterable[Any] = (),
     ) -> None:
+        self._sample = list(sample)
+        self._keys_per_run = SAMPLE_KEYS_PER_RUN
         self.level = level
         self.merging = SortedRuns(folder / f"sorted-{level}") if merges else None
         self.ranges: RangePartitioner | None = None
         self._sorts = sorts
         self.runs = Runs(folder / f"grouped-{level}", PARTS)
-        self.values = ValueFile(folder)
+        self.values = ValueFile(folder, gauge.bound_bytes)
         self._gauge = gauge
         self._merged_bytes = 0
 
@@ -612,6 +626,7 @@ class Overflow:
         irregular = _stored_in(groups.irregular)
         for key in stored:
             del groups[key]
+        self._add_to_sample(groups)
         if groups and ordered and self.merging is not None:
             keys = [key for key in ordered if key not in stored] if stored else ordered
             self.merging.add(chunks_of(groups, keys), sum(map(len, groups.values())))
@@ -623,6 +638,26 @@ class Overflow:
         if self.merging is not None:
             self.merging.settle()
         self._gauge.relieved()
+
+    def _add_to_sample(self, keys: Collection[Any]) -> None:
+        if not self._sorts:
+            return
+        self._sample += islice(keys, 0, None, max(1, len(keys) // self._keys_per_run))
+        if len(self._sample) > SAMPLE_KEYS_MAX:
+            del self._sample[::2]
+            self._keys_per_run = max(1, self._keys_per_run // 2)
+
+    def _chosen_ranges(self) -> RangePartitioner:
+        """Return the ranges of the parts. They are chosen once, from the sample so far."""
+        if self.ranges is None:
+            self.ranges = RangePartitioner.cut(sorted_keys(self._sample), PARTS)
+        return self.ranges
+
+    def samples_of_parts(self) -> list[list[Any]]:
+        """Return some of the keys of each part. Raises Stopped if two keys have no order."""
+        if self.ranges is None:
+            return [[] for _ in range(PARTS)]
+        return self.ranges.stretches(self._sample)
 
     def _ordered(self, groups: Groups) -> list[Any]:
         """The sorted keys if they can be a run. Otherwise merging ends, and the list is empty."""
@@ -643,22 +678,23 @@ class Overflow:
         if not merging:
             return
         groups = Groups()
-        for held_bytes, segment in merging.segments():
-            groups.take(*segment.lists)
-            if self._gauge.is_filled(held_bytes):
-                self._cut(groups)
-                groups.clear()
-                self._gauge.relieved()
+        with closing(merging):
+            for held_bytes, segment in merging.segments():
+                groups.take(*segment.lists)
+                if self._gauge.is_filled(held_bytes):
+                    self._cut(groups)
+                    groups.clear()
+                    self._gauge.relieved()
         self._cut(groups)
         self._merged_bytes = merging.bytes
-        merging.close()
 
     def _cut(self, groups: Groups) -> None:
         """Write a run, divided into parts."""
-        if self._sorts and self.ranges is None:
-            self.ranges = RangePartitioner.evenly(groups, PARTS)
+        if not groups:
+            return
+        ranges = self._chosen_ranges() if self._sorts else None
         plain, level = not groups.irregular, 0 if self._sorts else self.level
-        made = written(groups, PARTS, plain=plain, level=level, ranges=self.ranges)
+        made = written(groups, PARTS, plain=plain, level=level, ranges=ranges)
         self.runs.add((part, data) for part, data, _ in made)
 
     def run_in_order(self, pairs: Pairs) -> None:
@@ -668,14 +704,14 @@ class Overflow:
             Stopped: as for :meth:`relieve`, or two keys have no order.
             OSError: a file cannot be written.
         """
+        self._add_to_sample(pairs.keys)
         if pairs.keys and self.merging is not None and not self.merging.take(pairs.keys):
             self._leave_merging()
         if pairs.keys and self.merging is not None:
             self.merging.add(iter([(pairs.keys, pairs.values)]), len(pairs))
         elif pairs.keys:
-            if self.ranges is None:
-                self.ranges = RangePartitioner.cut(pairs.keys, PARTS)
-            self.runs.add((part, data) for part, data, _ in written_in_order(pairs, self.ranges))
+            made = written_in_order(pairs, self._chosen_ranges())
+            self.runs.add((part, data) for part, data, _ in made)
         pairs.clear()
         if self.merging is not None:
             self.merging.settle()

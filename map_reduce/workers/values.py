@@ -12,37 +12,32 @@ create new runs and read nothing::
     values[2:] + ["x"]                  file 2 … 999,999 │ ["x"]
     values.insert(5, "y")               file 0 … 4 │ ["y"] │ file 5 … 999,999
 
-Three things need care:
+``value_file.py`` explains how changes of mutable values are kept.
 
-- **Functions written in C may read a list without its methods.** Most do so only with plain lists,
-  and iterate over any other. For the rest (``heapq.heapify``), the plain list underneath holds
-  objects that raise an error on any use, and the error says what to do.
-- **Values that can be changed** (dicts, lists, objects) are created again each time their piece is
-  read. So before a piece is dropped from memory, it is compared with the file, and written again if
-  it has changed.
-- **Values outlive the call of reduce**: they can be part of its result, or be kept. So the file has
-  no name, and is deleted with the last object that reads it.
+**Functions written in C can read a list without its methods.** Most do so only with plain lists,
+and iterate over any other. The rest take the length of the plain list underneath (``array.array``),
+or its items too (``heapq.heapify``). So under a :class:`ListValues` is a plain list of the same
+length, whose items raise an error on any use; the error says what to do. If even that list does not
+fit in memory, the values are a :class:`Values`, which no C function takes for a list.
 """
 
 from __future__ import annotations
 
 import operator
-import os
 import sys
-import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, MutableSequence
 from contextlib import suppress
 from functools import partial
 from heapq import merge
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain, islice, repeat
 from opcode import opname
-from pathlib import Path
 from types import FrameType
-from typing import Any, BinaryIO, NoReturn, SupportsIndex
+from typing import Any, NoReturn, SupportsIndex
 
-from map_reduce.workers.segments import SCALARS, at_a_time, dump_lists, load
+from map_reduce.workers.segments import at_a_time
 from map_reduce.workers.telling import shown
+from map_reduce.workers.value_file import ValuePiece, ValueFile, Version
 
 VALUES_MAX = 1 << 13
 """The most values in a piece."""
@@ -53,9 +48,6 @@ PIECE_BYTES_MAX = 1 << 19
 VALUES_AT_FIRST = 1 << 8
 """How many values are held until their size is known."""
 
-PIECES_KEPT = 8
-"""How many pieces are in memory, for all keys of a task."""
-
 RUNS_MAX = 1 << 8
 """If a list was changed in more places than this, all its values are loaded into memory."""
 
@@ -65,135 +57,61 @@ SORTED_VALUES, SORTED_BYTES = 1 << 17, 8 << 20
 FAN_IN = 16
 """How many sorted parts are merged at a time."""
 
-TUPLES_IN_TUPLES = 4
-"""How deep to search tuples for values that can be changed."""
-
-_FIXED = SCALARS | {tuple}
-
 _IN_PLACE = 13
 """The argument of BINARY_OP for ``+=``, as in CPython's ``opcode.h`` (NB_INPLACE_ADD)."""
 
-_Place = tuple[int, int] | list[Any]
-"""The place of a piece: offset and length in the file, or the piece itself."""
-
-
-class ValueFile:
-    """A file without a name, for the values of all keys of a task that have too many.
-
-    Args:
-        folder: the folder where it is created with the first values.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self.bytes = 0
-        self.folder = folder
-        self._file: BinaryIO | None = None
-        self._process = os.getpid()
-        self._lock = threading.RLock()  # user code can read in several threads
-        self._kept: dict[int, tuple[list[_Place], int, list[Any]]] = {}  # by offset, oldest first
-
-    def of_this_process(self) -> ValueFile:
-        """The file to write to: a new one in a fork by user code, since a file has one writer."""
-        return self if os.getpid() == self._process else ValueFile(self.folder)
-
-    def write(self, data: bytes) -> tuple[int, int]:
-        """Append data. Returns its offset and length. Raises OSError."""
-        with self._lock:
-            if self._file is None:
-                from tempfile import TemporaryFile  # late: few tasks need it
-
-                self._file = TemporaryFile(dir=self.folder)  # noqa: SIM115  see __del__
-            self._file.write(data)
-            self._file.flush()
-            self.bytes += len(data)
-            return self.bytes - len(data), len(data)
-
-    def piece(self, places: list[_Place], number: int) -> list[Any]:
-        """Return the piece at ``places[number]``. Raises OSError."""
-        place = places[number]
-        if isinstance(place, list):
-            return place
-        kept = self._kept.get(place[0])
-        if kept is not None:
-            return kept[2]
-        with self._lock:
-            piece: list[Any] = self._read(place)
-            self._kept[place[0]] = places, number, piece
-            while len(self._kept) > PIECES_KEPT:
-                self._save_changes(*self._kept.pop(next(iter(self._kept))))
-        return piece
-
-    def _read(self, place: tuple[int, int]) -> Any:
-        return load(self._data(place), "values of a key")[0]
-
-    def _data(self, place: tuple[int, int]) -> bytes:
-        assert self._file is not None
-        offset, length = place
-        return os.pread(self._file.fileno(), length, offset)
-
-    def _save_changes(self, places: list[_Place], number: int, piece: list[Any]) -> None:
-        place = places[number]
-        if isinstance(place, list) or not _can_change(piece):
-            return
-        try:
-            data = dump_lists(piece)
-        except MemoryError:
-            raise
-        except Exception:  # noqa: BLE001  a value does not pickle
-            places[number] = piece
-            return
-        if data != self._data(place):
-            places[number] = self.write(data) if os.getpid() == self._process else piece
-
-    def __del__(self) -> None:
-        if self._file is not None:
-            self._file.close()
+_Read = Callable[[ValuePiece, Any], Any]
+"""Returns the value at a position of a piece, or the values in a slice."""
 
 
 class _Pieces:
     """Values in a file. More can be added; existing ones keep their places."""
 
-    __slots__ = ("bytes", "ends", "file", "places")
+    __slots__ = ("bytes", "ends", "file", "pieces", "version")
 
     def __init__(self, file: ValueFile) -> None:
         self.file = file
-        self.places: list[_Place] = []
+        self.version = Version()
+        self.pieces: list[ValuePiece] = []
         self.ends: list[int] = []  # how many values there are up to the end of each piece
         self.bytes = 0
 
     def __len__(self) -> int:
         return self.ends[-1] if self.ends else 0
 
-    def add(self, values: list[Any]) -> int:
-        """Write all values, or none if this raises. Returns how many the last piece has.
-
-        Raises:
-            OSError: the values cannot be written.
-            Exception: whatever user classes raise on being pickled.
-        """
-        made: list[tuple[tuple[int, int], int]] = []
+    def add(self, values: list[Any], pinned: Container[int]) -> int:
+        """Write all values, or none if this raises. Returns how many the last piece has. For
+        ``pinned`` and the errors, see :meth:`ValueFile.write`."""
+        made: list[tuple[ValuePiece, int]] = []
         first = count = 0
         while first < len(values):
             count = at_a_time(values, first, VALUES_MAX, PIECE_BYTES_MAX)
-            made.append((self.file.write(dump_lists(values[first : first + count])), count))
+            made.append(
+                (self.file.write(values[first : first + count], self.version, pinned), count)
+            )
             first += count
-        for place, count in made:
-            self.places.append(place)
+        for piece, count in made:
+            self.pieces.append(piece)
             self.ends.append(len(self) + count)
-            self.bytes += place[1]
+            self.bytes += piece.place[1]
         return count
 
-    def find(self, position: int) -> tuple[list[Any], int]:
-        """The piece with this value, and how many values come before the piece."""
+    def find(self, position: int) -> tuple[ValuePiece, int, int]:
+        """The piece with this value, the value's position there, and the piece's length."""
         number = bisect_right(self.ends, position)
         before = self.ends[number - 1] if number else 0
-        return self.file.piece(self.places, number), before
+        return self.pieces[number], position - before, self.ends[number] - before
 
 
 class StoredValues:
-    """Collects a key's values, in place of its list in ``Groups``."""
+    """Collects a key's values, in place of its list in ``Groups``.
 
-    def __init__(self, file: ValueFile) -> None:
+    Args:
+        pinned: the ids of the values that user code may hold.
+    """
+
+    def __init__(self, file: ValueFile, pinned: Container[int] = ()) -> None:
+        self._pinned = pinned
         self._pieces = _Pieces(file)
         self._held: list[Any] = []
         self._most = VALUES_AT_FIRST
@@ -214,13 +132,17 @@ class StoredValues:
         return len(self._pieces) + len(self._held)
 
     def view(self) -> Values:
-        """All values. After this, no more can be added."""
+        """All values, for reduce. After this, no more can be added."""
+        return _for_user(self._pieces.file, [self.finish()])
+
+    def finish(self) -> _Stretch:
+        """Write the rest, and return all values."""
         self._write()
-        return Values(self._pieces.file, [_Stretch(self._pieces)])
+        return _Stretch(self._pieces)
 
     def _write(self) -> None:
         if self._held:
-            count = self._pieces.add(self._held)
+            count = self._pieces.add(self._held, self._pinned)
             self._most = min(VALUES_MAX, max(VALUES_AT_FIRST // 8, 2 * count))
             self._held.clear()
 
@@ -241,21 +163,17 @@ class _Stretch:
         return _Stretch(self.pieces, self.range[cut])
 
     def one(self, at: int) -> Any:
-        position = self.range[at]
-        piece, before = self.pieces.find(position)
-        return piece[position - before]
+        piece, position, _ = self.pieces.find(self.range[at])
+        return self.pieces.file.cache.read(piece, position)
 
-    def some(self, at: int) -> list[Any]:
-        """The values from this one on that are in the same piece; at least one."""
-        first, step = self.range[at], self.range.step
-        piece, before = self.pieces.find(first)
-        first -= before
-        room = len(piece) - 1 - first if step > 0 else first
-        count = min(len(self.range) - at, room // abs(step) + 1)
-        if step == 1 and count == len(piece):
-            return piece
-        end = first + count * step
-        return piece[first : end if end >= 0 else None : step]
+    def some(self, at: int, most: int, read: _Read) -> list[Any]:
+        """A new list of the values from this one on that are in the same piece; at least one."""
+        piece, first, length = self.pieces.find(self.range[at])
+        step = self.range.step
+        room = length - 1 - first if step > 0 else first
+        end = first + step * min(most, len(self.range) - at, room // abs(step) + 1)
+        values: list[Any] = read(piece, slice(first, end if end >= 0 else None, step))
+        return values
 
     def grows_in(self, file: ValueFile) -> bool:
         """Whether values that are added to the pieces, in this file, follow this stretch."""
@@ -271,39 +189,68 @@ class _Stretch:
 _Run = _Stretch | list[Any]
 
 
-class Values(list[Any]):
+class Values:
     """The values of a key that has too many for memory: a list that reads them from disk.
 
     It can do all that a list can. Operations that need all values in memory still do:
     ``sorted(values)``, ``list(values)``, ``json.dumps(values)``. ``values.sort()`` does not.
     """
 
-    __slots__ = ("_ends", "_file", "_runs")
-
     def __init__(self, file: ValueFile, runs: list[_Run]) -> None:
-        super().__init__(_GUARDS)
         self._file = file
+        self._readers: dict[int, tuple[list[Any], Iterator[Any]]] = {}
         self._set(runs)
 
     def _set(self, runs: list[_Run]) -> None:
         self._runs = [run for run in runs if len(run)]
         self._ends = list(accumulate(map(len, self._runs)))
+        self._changed()
+
+    def _changed(self) -> None:
+        """Take the values that they have read ahead away from the iterators."""
+        for values, iterator in list(self._readers.values()):
+            del values[len(values) - operator.length_hint(iterator) :]
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return list
 
     # ------------------------------------------------------------------ reading
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
 
-    def _lists(self, at: int = 0) -> Iterator[list[Any]]:
-        """Yield the values from this one on, some at a time, with any that are added meanwhile."""
+    def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
+        """Yield the values from this one on, some at a time."""
         while at < len(self):
-            some = self._some(at)
+            some = self._some(at, VALUES_MAX, read)
             yield some
             at += len(some)
 
-    def _some(self, at: int) -> list[Any]:
+    def _some(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
         run, at = self._find(at)
-        return run[at : at + VALUES_MAX] if isinstance(run, list) else run.some(at)
+        if isinstance(run, list):
+            return run[at : at + most]
+        return run.some(at, most, read or self._file.cache.read)
+
+    def _some_before(self, at: int, most: int) -> list[Any]:
+        """Some values from this one on, backwards."""
+        runs = self._cut(range(at, max(-1, at - most), -1))
+        return Values(self._file, runs)._some(0, most)
+
+    def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
+        """Yield iterators over some values each. If the list is changed, the current one ends."""
+        most = VALUES_MAX
+        while 0 <= at < len(self):
+            values = self._some(at, most) if step > 0 else self._some_before(at, most)
+            iterator, length = iter(values), len(values)
+            self._readers[id(values)] = values, iterator
+            try:
+                yield iterator
+            finally:
+                del self._readers[id(values)]
+            at += step * len(values)
+            most = min(VALUES_MAX, 2 * most) if len(values) == length else max(1, len(values))
 
     def _find(self, at: int) -> tuple[_Run, int]:
         """The run with this value, and the value's position there."""
@@ -312,10 +259,10 @@ class Values(list[Any]):
         return run, at - self._ends[number] + len(run)
 
     def __iter__(self) -> Iterator[Any]:
-        return chain.from_iterable(self._lists())
+        return chain.from_iterable(self._iterators(0, 1))
 
     def __reversed__(self) -> Iterator[Any]:
-        return iter(self[::-1])
+        return chain.from_iterable(self._iterators(len(self) - 1, -1))
 
     def __getitem__(self, index: Any) -> Any:
         if not isinstance(index, slice):
@@ -323,7 +270,7 @@ class Values(list[Any]):
             return run[at] if isinstance(run, list) else run.one(at)
         runs = self._cut(range(len(self))[index])
         if sum(run.bytes for run in runs if isinstance(run, _Stretch)) > PIECE_BYTES_MAX:
-            return Values(self._file, runs)
+            return _for_user(self._file, runs)
         return [*Values(self._file, runs)]
 
     def _position(self, index: SupportsIndex, what: str) -> int:
@@ -399,6 +346,12 @@ class Values(list[Any]):
     def __repr__(self) -> str:
         return f"[{', '.join(map(repr, self))}]"
 
+    def __str__(self) -> str:
+        _refuse()  # otherwise json.dumps(values, default=str) would write one text
+
+    def __arrow_array__(self, type: Any = None) -> Any:
+        return sys.modules["pyarrow"].array(list(self), type)  # only pyarrow calls this
+
     def __sizeof__(self) -> int:
         return object.__sizeof__(self)
 
@@ -412,9 +365,9 @@ class Values(list[Any]):
 
     __copy__ = copy
 
-    def _joined(self, *lists: list[Any]) -> Values:
+    def _joined(self, *lists: Any) -> Values:
         runs = [of._cut(range(len(of))) if isinstance(of, Values) else [of[:]] for of in lists]
-        return Values(self._file, [*chain.from_iterable(runs)])
+        return _for_user(self._file, [*chain.from_iterable(runs)])
 
     def __add__(self, other: Any) -> Any:
         return self._joined(self, other) if isinstance(other, list) else NotImplemented
@@ -470,6 +423,7 @@ class Values(list[Any]):
             return
         self._hold()
         self._held[index] = value
+        self._changed()
 
     def __delitem__(self, index: Any) -> None:
         if not isinstance(index, slice):
@@ -525,6 +479,7 @@ class Values(list[Any]):
                 continue
             last += some
             self._ends[-1] += len(some)
+            self._changed()
             if len(last) % VALUES_MAX < len(some):
                 self._write_last()
 
@@ -537,7 +492,7 @@ class Values(list[Any]):
             runs.pop()
             pieces, first = before.pieces, before.range.start
         with suppress(Exception):  # a class can raise anything here: the run stays in memory
-            pieces.add(added)
+            pieces.add(added, set(map(id, added)))
             self._set([*runs, _Stretch(pieces, range(first, len(pieces)))])
 
     def __iadd__(self, other: Iterable[Any]) -> Any:  # type: ignore[misc]
@@ -552,15 +507,15 @@ class Values(list[Any]):
 
     def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
         in_order = partial(sorted, key=key, reverse=reverse)
-        self._set(self.in_order(in_order, lambda: key, descending=reverse)._runs)
+        self.sort_with(in_order, lambda: key, descending=reverse)
 
-    def in_order(
+    def sort_with(
         self,
         sort: Callable[[list[Any]], list[Any]],
         merged_by: Callable[[], Callable[[Any], Any] | None],
         *,
         descending: bool = False,
-    ) -> Values:
+    ) -> None:
         """Sort the values with memory for only a part of them at a time.
 
         Args:
@@ -571,44 +526,70 @@ class Values(list[Any]):
         Raises:
             Exception: whatever the comparisons raise.
         """
-        file = ValueFile(self._file.folder)
+        cache, file = self._file.cache, self._file.sibling()
+        pinned = cache.flush()
+        pinned.update((id(one), one) for run in self._runs if isinstance(run, list) for one in run)
         runs: list[Values] = []
         part: list[Any] = []
         most = self._sorted_at_a_time()
-        for some in chain(self._lists(), [None]):
+        for some in chain(self._lists(read=cache.peek), [None]):
             if some is not None:
                 part += some
             if len(part) >= most or (some is None and part):
-                runs.append(_stored(file, sort(part)))
+                runs.append(_stored(file, sort(part), pinned))
                 part = []
         key = merged_by()
         while len(runs) > 1:
-            file = ValueFile(self._file.folder)  # the previous one is deleted with its last reader
-            groups = [runs[first : first + FAN_IN] for first in range(0, len(runs), FAN_IN)]
-            runs = [_stored(file, merge(*some, key=key, reverse=descending)) for some in groups]
-        return runs[0] if runs else Values(file, [])
+            file = file.sibling()  # the previous one is deleted with its last reader
+            parts = [chain.from_iterable(run._lists(read=cache.peek)) for run in runs]
+            runs = [
+                _stored(file, merge(*parts[at : at + FAN_IN], key=key, reverse=descending), pinned)
+                for at in range(0, len(parts), FAN_IN)
+            ]
+        ordered = runs[0] if runs else Values(file, [])
+        for version in ordered._versions():
+            for source in self._versions():
+                version.copy_from(source)
+        self._set(ordered._runs)
+
+    def _versions(self) -> set[Version]:
+        return {run.pieces.version for run in self._runs if isinstance(run, _Stretch)}
 
     def _sorted_at_a_time(self) -> int:
         size = sum(run.bytes for run in self._runs if isinstance(run, _Stretch))
         return max(1, min(SORTED_VALUES, SORTED_BYTES * len(self) // max(1, size)))
 
 
-def _stored(file: ValueFile, values: Iterable[Any]) -> Values:
-    stored = StoredValues(file)
+class ListValues(Values, list[Any]):
+    """Values that C code accepts as a list, too."""
+
+    __str__ = Values.__repr__
+    _guards = 0
+
+    def _changed(self) -> None:
+        super()._changed()
+        length = len(self)
+        self._file.cache.references_left -= length - self._guards
+        self._guards = length
+        list.__delitem__(self, slice(length, None))
+        list.extend(self, repeat(_GUARD, length - list.__len__(self)))
+
+    def __del__(self) -> None:
+        self._file.cache.references_left += self._guards
+
+
+MutableSequence.register(Values)
+
+
+def _for_user(file: ValueFile, runs: list[_Run]) -> Values:
+    fits = sum(map(len, runs)) <= file.cache.references_left
+    return (ListValues if fits else Values)(file, runs)
+
+
+def _stored(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> Values:
+    stored = StoredValues(file, pinned)
     stored.extend(values)
-    return stored.view()
-
-
-def _can_change(values: list[Any]) -> bool:
-    """Whether any of the values can be changed in place. Can be True without reason."""
-    for _ in range(TUPLES_IN_TUPLES):
-        kinds = set(map(type, values))
-        if kinds <= SCALARS:
-            return False
-        if not kinds <= _FIXED:
-            return True
-        values = [*chain.from_iterable(value for value in values if type(value) is tuple)]
-    return True
+    return Values(file, [stored.finish()])
 
 
 def _is_in_place(frame: FrameType) -> bool:
@@ -633,7 +614,7 @@ _REFUSED = (
     *("add", "radd", "sub", "rsub", "mul", "rmul", "truediv", "rtruediv", "int", "float"),
     *("str", "repr", "format", "reduce_ex"),
 )
-_GUARDS = [
-    type("value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED})()
-] * 2
-"""The items of a list whose values are on disk. There are two, so that a sort compares them."""
+_GUARD = type(
+    "value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED}
+)()
+"""The item of a list whose values are on disk."""

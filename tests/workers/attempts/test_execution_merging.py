@@ -7,18 +7,19 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 import pytest
-from execution_runs import attempt, folder, reduce_work, results_of
+from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
 from test_execution_spill import Tight
 
-from map_reduce.messages import Failed, Outcome, ReduceOutput
+from map_reduce.messages import Failed, MapWork, Outcome, ReduceOutput
 from map_reduce.workers import spilling as merging
 from map_reduce.workers.functions import LoadedFunctions
 from map_reduce.workers.memory import Gauge, Unbounded
 from map_reduce.workers.segments import encoded
 from map_reduce.workers.spilling import SortedRuns, whole
-from map_reduce.workers.values import ValueFile, Values
+from map_reduce.workers.value_file import ValueFile
+from map_reduce.workers.values import ListValues
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -156,4 +157,27 @@ def test_values_of_a_key_in_all_runs_are_read_from_disk() -> None:
     assert dict(got.results)["c"] == [*range(200)]
     assert [key for key, _ in got.results] == sorted(key for key, _ in got.results)
     assert len(got.results) == 601
-    assert kinds >= {("c", Values), ("a000", list)}
+    assert kinds >= {("c", ListValues), ("a000", list)}
+
+
+class Name(str):
+    pass
+
+
+@pytest.mark.parametrize("odd", [Name("k0500"), None], ids=["subclass", "None"])
+def test_an_odd_key_among_keys_in_order_does_not_multiply_the_spills(tmp_path, odd):
+    def spilled_bytes(middle):
+        def keys(index, count):
+            return ((middle if n == 50 else f"k{n:04}", "v" * 99) for n in range(count))
+
+        functions = LoadedFunctions(keys, lambda key, values: len(values), None, True)
+        outcome, path = attempt(MapWork(items_split([4000]), 1), functions, tmp_path / "output")
+        work, local = reduce_work([(path, outcome.sizes)], 0, 1)
+        outcome, path = attempt(work, functions, tmp_path / "reduced", local, gauge=Tight(40))
+        assert sum(count for _, count in results_of(outcome, path)) == 4000
+        return outcome.counts.spilled_bytes
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("map_reduce.workers.partitions.VALUES_MAX", 5)
+        patch.setattr("map_reduce.workers.spilling.FAN_IN", 64)
+        assert spilled_bytes(odd) < 3 * spilled_bytes("k0500")

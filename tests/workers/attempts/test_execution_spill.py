@@ -33,13 +33,15 @@ from map_reduce.workers.memory import (
 )
 from map_reduce.workers.segments import dump_lists
 from map_reduce.workers.spilling import Runs
-from map_reduce.workers.values import Values
+from map_reduce.workers.values import ListValues
 
 pytestmark = pytest.mark.long
 
 
 class Tight:
     """A gauge by which memory is short at every ``every``-th look."""
+
+    bound_bytes = 1 << 20
 
     def __init__(self, every: int) -> None:
         self.every = every
@@ -276,7 +278,7 @@ def test_a_key_with_nearly_all_values_reads_them_from_disk():
     assert {k: v for k, v in found.items() if k != "hot"} == {
         k: (sum(v), len(v), v[-1]) for k, v in expected.items()
     }
-    assert ("hot", Values) in kinds
+    assert ("hot", ListValues) in kinds
 
 
 class Alike:

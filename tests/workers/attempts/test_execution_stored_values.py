@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import heapq
 import json
+import logging
 import pickle
 import random
 import threading
+from array import array
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
@@ -18,10 +20,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.ordering import in_order
+from map_reduce.workers import value_file
 from map_reduce.workers import values as stored_values
 from map_reduce.workers.functions import InOrder
 from map_reduce.workers.segments import dumps
-from map_reduce.workers.values import StoredValues, ValueFile, Values
+from map_reduce.workers.value_file import ValueFile
+from map_reduce.workers.values import ListValues, StoredValues, Values
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -29,7 +33,7 @@ def small_pieces() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stored_values, "VALUES_MAX", 4)
         patch.setattr(stored_values, "VALUES_AT_FIRST", 3)
-        patch.setattr(stored_values, "PIECES_KEPT", 2)
+        patch.setattr(value_file, "PIECES_KEPT", 2)
         patch.setattr(stored_values, "PIECE_BYTES_MAX", 0)  # so that no slice is a plain list
         patch.setattr(stored_values, "SORTED_VALUES", 5)
         patch.setattr(stored_values, "FAN_IN", 2)
@@ -166,6 +170,7 @@ def test_arrays_and_frames_are_made_of_them(values: Any) -> None:
     pandas = pytest.importorskip("pandas")
     assert pandas.Series(values).sum() == 4950
     assert pandas.DataFrame({"n": values}).n.max() == 99
+    assert pytest.importorskip("pyarrow").array(values).to_pylist() == [*range(100)]
 
 
 def test_a_function_that_looks_past_their_methods_is_told_what_to_do(values: Any) -> None:
@@ -216,7 +221,7 @@ def test_values_are_given_to_reduce_in_order(items: Any, key: Any) -> None:
     mixed = random.Random(3).sample([*items, *items], 2 * len(items))
     with folder() as here:
         got = InOrder(lambda _, values: values, key)("k", stored(here, mixed))
-        assert type(got) is Values
+        assert type(got) is ListValues
         assert [*got] == in_order(mixed, key)
         with pytest.raises(TypeError):
             InOrder(lambda _, values: values, None)("k", stored(here, [*mixed, 1, "x", {1}]))
@@ -252,7 +257,7 @@ def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
     with folder() as here:
         values = stored(here, range(10_000))
         assert type(values[:5]) is list
-        assert type(values[:9_000]) is Values
+        assert type(values[:9_000]) is ListValues
         assert [*islice(values[::-1], 2)] == [9999, 9998]
 
 
@@ -268,3 +273,87 @@ def test_that_they_do_not_fit_is_said(values: Any, monkeypatch: pytest.MonkeyPat
 
     with pytest.raises(MemoryError, match=r"100 values.*change so many"):
         change_many()
+
+
+def test_an_array_has_all_values(values: Any) -> None:
+    assert array("q", values).tolist() == [*range(100)]
+    values.append(100)
+    del values[:2]
+    assert array("q", values).tolist() == [*range(2, 101)]
+    assert array("q", values[50:]).tolist() == [*range(52, 101)]
+
+
+def test_values_whose_references_do_not_fit_are_no_list_for_c_code(tmp_path) -> None:
+    collected = StoredValues(ValueFile(tmp_path, bound_bytes=64))
+    collected.extend(range(100))
+    values = collected.view()
+    assert type(values) is Values
+    assert isinstance(values, list)
+    assert array("q", values).tolist() == values == [*range(100)]
+    with pytest.raises(TypeError, match=r"pass it list\(values\)"):
+        json.dumps(values, default=str)
+
+
+def test_a_loop_sees_changes_ahead_of_it(tmp_path) -> None:
+    def running_sums(numbers):
+        for at, number in enumerate(numbers):
+            if at + 1 < len(numbers):
+                numbers[at + 1] += number
+        return [*numbers]
+
+    def without_evens(numbers):
+        return [numbers.remove(number) if number % 2 == 0 else number for number in numbers]
+
+    def backwards(numbers):
+        return [(number, numbers.pop(0)) for number in reversed(numbers)]
+
+    for loop in running_sums, without_evens, backwards:
+        assert loop(stored(tmp_path, range(40))) == loop([*range(40)])
+
+
+@pytest.mark.parametrize("meanwhile", [list, lambda values: values.sort(key=repr, reverse=True)])
+def test_a_value_that_is_held_for_long_can_be_changed(tmp_path, meanwhile) -> None:
+    values = stored(tmp_path, [{"n": n, "tags": []} for n in range(60)])
+    first, tags = values[0], values[1]["tags"]
+    meanwhile(values)
+    assert sum(value["n"] for value in values) == 1770
+    first["n"] = -1
+    tags.append("late")
+    assert any(value is first for value in values)
+    del first, tags
+    for _ in range(2):
+        assert [value["n"] for value in values if value["n"] < 0 or value["tags"]] in (
+            [-1, 1],
+            [1, -1],
+        )
+
+
+def test_an_appended_value_can_be_changed_after_it_was_written(tmp_path) -> None:
+    values = stored(tmp_path, range(10))
+    values.extend([total := [], *range(20)])
+    total.append(1)
+    assert values[10] == [1]
+
+
+def test_released_values_and_singletons_do_not_stay_in_memory(tmp_path) -> None:
+    values = stored(tmp_path, [{"n": n, "log": logging.getLogger()} for n in range(400)])
+    assert max(values, key=lambda value: value["n"])["n"] == 399
+    assert len(values._file.cache.flush()) < 20
+
+
+def test_a_change_that_cannot_reach_a_sorted_copy_is_an_error(tmp_path) -> None:
+    values = stored(tmp_path, [{"n": n} for n in range(60)])
+    ranked = values[:]
+    ranked.sort(key=lambda value: -value["n"])
+    assert [one["n"] + other["n"] for one, other in zip(values, ranked, strict=True)] == [59] * 60
+    ranked[0]["wins"] = True
+    with pytest.raises(RuntimeError, match="use only one of the lists"):
+        list(values)
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_a_sort_key_that_raises_stop_iteration_drops_no_values(tmp_path, on_disk) -> None:
+    words = ["b", "", "a"] * 5
+    by_first_letter = InOrder(lambda _, values: values, lambda word: next(iter(word)))
+    with pytest.raises((StopIteration, RuntimeError)):
+        by_first_letter("k", stored(tmp_path, words) if on_disk else words)

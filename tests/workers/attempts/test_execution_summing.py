@@ -286,6 +286,8 @@ def test_a_late_key_without_a_hash_of_its_own_is_named():
 class Short:
     """A gauge by which memory is short from the ``after``-th look on."""
 
+    bound_bytes = 1 << 20
+
     def __init__(self, after):
         self.looks_left = after
 

@@ -1,0 +1,175 @@
+"""Finds the values that user code can still change, because it holds a reference to them.
+
+In a sequential run, a value is one object from map to reduce, so every change of it counts::
+
+    pages = []
+    yield session, pages
+    pages.append(page)          # reduce sees this page
+
+A value that was pickled or combined is a copy, and would miss the change. So before a task copies
+values, it asks which of them are *in use*: they contain a mutable object that something else than
+these values refers to.
+
+The method is that of Python's garbage collector. Walk through the values, and count the references
+among their objects. An object whose reference count is higher is referenced from outside. It is in
+use, and so is everything that it refers to.
+
+The answer can be "in use" without reason, for example if the reference is in a local variable that
+is never read again. That only delays the copy.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from datetime import tzinfo
+from enum import Enum
+from functools import lru_cache
+from itertools import compress, islice
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any
+
+from map_reduce.kernel import kinds_of
+
+CHUNK_VALUES = 1 << 12
+"""How many values are walked through at a time. This limits the memory of the walk."""
+
+SEARCH_VALUES = 1 << 6
+"""How many values are searched together before they are searched one by one."""
+
+_HAS_REFERENCES = 1 << 14  # Py_TPFLAGS_HAVE_GC
+_CONSTANTS = (type, Enum, tzinfo, FunctionType, BuiltinFunctionType, ModuleType)
+_IMMUTABLE_CONTAINERS = frozenset((tuple, frozenset))
+
+Objects = dict[int, Any]
+"""Objects by their ``id``."""
+
+
+def can_change(values: Collection[Any]) -> bool:
+    """Return whether any of the values is mutable, or contains something mutable."""
+    while kinds := {kind for kind in kinds_of(values) if not _is_constant(kind)}:
+        if not all(map(_is_immutable_container, kinds)):
+            return True
+        values = gc.get_referents(*_without_constants(values))
+    return False
+
+
+def objects_in_use(values: Iterable[Any]) -> Objects:
+    """Return the mutable objects in the values that can also be reached from elsewhere.
+
+    Args:
+        values: each must be yielded once for every reference that the caller has to it.
+    """
+    roots = externally_referenced(values)
+    return {
+        id(found): found
+        for level in _levels(roots)
+        for found in level
+        if not _is_immutable_container(type(found))  # type: ignore[arg-type]  # it is hashable
+    }
+
+
+def externally_referenced(values: Iterable[Any]) -> list[Any]:
+    """Return the objects in the values that have a reference from elsewhere. Those that are only
+    reached through one of them are left out. For ``values``, see :func:`objects_in_use`."""
+    shared, references = _shared_objects(iter(values))
+    candidates = list(shared.values())
+    shared.clear()
+    counts = _reference_counts(candidates)
+    return [
+        found
+        for found, count in zip(candidates, counts, strict=True)
+        if count - _OWN_REFERENCES > references[id(found)]
+    ]
+
+
+def positions_with(objects: Objects, values: list[Any]) -> list[int]:
+    """Return the positions of the values that are one of these objects, or contain one."""
+    positions: list[int] = []
+    for first in range(0, len(values) if objects else 0, SEARCH_VALUES):
+        chunk = values[first : first + SEARCH_VALUES]
+        if _contains(chunk, objects):
+            positions += [
+                position
+                for position, value in enumerate(chunk, first)
+                if id(value) in objects or _contains([value], objects)
+            ]
+    return positions
+
+
+def has_repeated_objects(values: list[Any]) -> bool:
+    """Return whether a mutable object occurs more than once in the values."""
+    shared, references = _shared_objects(iter(values))
+    return can_change([found for key, found in shared.items() if references[key] > 1])
+
+
+def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
+    """Return the objects with more than one reference, and how many of these are in the values."""
+    shared: Objects = {}
+    references: Counter[int] = Counter()
+    while level := list(islice(values, CHUNK_VALUES)):
+        while level := _without_constants(level):
+            counts = _reference_counts(level)
+            if max(counts) > _OWN_REFERENCES + 1:
+                level = _first_visits(level, counts, shared, references)
+            level = gc.get_referents(*level)
+    return shared, references
+
+
+def _first_visits(
+    level: list[Any], counts: list[int], shared: Objects, references: Counter[int]
+) -> list[Any]:
+    """Count the references to shared objects, and return the objects that are new to the walk."""
+    new = []
+    for found, count in zip(level, counts, strict=True):
+        if count > _OWN_REFERENCES + 1:
+            references[id(found)] += 1
+            if id(found) in shared:
+                continue
+            shared[id(found)] = found
+        new.append(found)
+    return new
+
+
+def _contains(values: list[Any], objects: Objects) -> bool:
+    return any(not objects.keys().isdisjoint(map(id, level)) for level in _levels(values))
+
+
+def _levels(level: list[Any]) -> Iterator[list[Any]]:
+    """Yield the objects, then those that they refer to, and so on. Each is yielded once."""
+    seen: set[int] = set()
+    while new := {id(found): found for found in _without_constants(level) if id(found) not in seen}:
+        seen.update(new)
+        yield list(new.values())
+        level = gc.get_referents(*new.values())
+
+
+def _without_constants(values: Collection[Any]) -> list[Any]:
+    kinds = kinds_of(values)
+    wanted = {kind for kind in kinds if not _is_constant(kind)}
+    if len(wanted) in (0, len(kinds)):
+        return list(values) if wanted else []
+    return list(compress(values, map(wanted.__contains__, map(type, values))))
+
+
+@lru_cache(maxsize=1024)
+def _is_constant(kind: Any) -> bool:
+    """Whether objects of this type never change, as numbers and dates, or are pickled by name."""
+    is_scalar = not kind.__flags__ & _HAS_REFERENCES and kind.__hash__ is not None
+    return is_scalar or issubclass(kind, _CONSTANTS)
+
+
+@lru_cache(maxsize=1024)
+def _is_immutable_container(kind: Any) -> bool:
+    is_named_tuple = issubclass(kind, tuple) and not kind.__dictoffset__
+    return kind in _IMMUTABLE_CONTAINERS or is_named_tuple
+
+
+def _reference_counts(objects: list[Any]) -> list[int]:
+    return list(map(sys.getrefcount, objects))
+
+
+[_OWN_REFERENCES] = _reference_counts([[]])
+"""The references that the list of objects and the counting itself add to each count."""

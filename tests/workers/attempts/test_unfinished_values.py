@@ -1,0 +1,88 @@
+"""A value that map changes after it has given it arrives with the change."""
+
+from __future__ import annotations
+
+import pytest
+from execution_runs import attempt, items_split, reduce_work, results_of
+from test_execution_spill import Tight
+
+from map_reduce.messages import Failed, MapWork
+from map_reduce.workers import calling
+from map_reduce.workers.functions import LoadedFunctions
+from map_reduce.workers.references import objects_in_use, positions_with
+
+SESSIONS = 3000
+
+
+def mapped_and_reduced(tmp_path, functions, gauge=None):
+    work = MapWork(items_split([SESSIONS]), 1)
+    outcome, path = attempt(work, functions, tmp_path / "output", gauge=gauge)
+    if isinstance(outcome, Failed):
+        return outcome.failure.message
+    assert bool(outcome.counts.spilled_bytes) == (gauge is not None)
+    work, local = reduce_work([(path, outcome.sizes)], 0, 1)
+    return dict(results_of(*attempt(work, functions, tmp_path / "reduced", local)))
+
+
+@pytest.mark.parametrize("spills", [False, True])
+@pytest.mark.parametrize("sorts", [False, True])
+@pytest.mark.parametrize("key", [int, str, lambda number: (number, None)], ids=["int", "str", "2"])
+def test_a_list_that_is_filled_after_its_yield(tmp_path, key, sorts, spills):
+    def sessions(index, count):
+        for number in range(count):
+            yield key(number), (pages := [])
+            pages += ["/", "/cart"]
+
+    functions = LoadedFunctions(sessions, lambda key, lists: lists, None, sorts)
+    results = mapped_and_reduced(tmp_path, functions, Tight(1) if spills else None)
+    assert results == {key(number): [["/", "/cart"]] for number in range(SESSIONS)}
+
+
+def test_the_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monkeypatch):
+    monkeypatch.setattr(calling, "PAIRS_PER_SWEEP", 100)
+
+    def sessions(index, count):
+        for number in range(count):
+            yield "all", (pages := [])
+            pages.append(number)
+
+    def joined(key, lists):
+        return [page for pages in lists for page in pages]
+
+    results = mapped_and_reduced(tmp_path, LoadedFunctions(sessions, joined, joined))
+    assert results == {"all": list(range(SESSIONS))}
+
+
+@pytest.mark.parametrize("changes", [False, True])
+def test_an_object_in_all_values_is_spilled_and_watched(tmp_path, changes):
+    def rows(index, count):
+        header = {"rows": 0}
+        for number in range(count):
+            yield "all", (number, header)
+        header["rows"] += changes
+
+    functions = LoadedFunctions(rows, lambda key, values: len(values), None)
+    results = mapped_and_reduced(tmp_path, functions, Tight(1))
+    if changes:
+        assert "map changed this object" in results
+        assert "{'rows': 1}" in results
+    else:
+        assert results == {"all": SESSIONS}
+
+
+@pytest.mark.parametrize("key", [7, "seven"])
+def test_a_list_that_is_given_twice_is_one_list_in_reduce(tmp_path, key):
+    def twice(index, count):
+        return [(key, row := [1, 2]), (key, row), (key, [1, 2])]
+
+    functions = LoadedFunctions(twice, lambda key, rows: len(set(map(id, rows))), None)
+    assert mapped_and_reduced(tmp_path, functions) == {key: 2}
+
+
+def test_only_references_from_outside_count():
+    held, shared, cycle = [], [], []
+    cycle.append(cycle)
+    wrapper = ("held, too", [])
+    values = [1, [shared], {"deep": (held,)}, shared, cycle, wrapper, (1, 2), [wrapper[1]]]
+    del shared, cycle
+    assert positions_with(objects_in_use(values), values) == [2, 5, 7]
