@@ -51,6 +51,9 @@ from map_reduce.tuples import NamedTuple
 
 NAME_CHARACTERS_MAX = 100
 
+STRAY_QUOTES = "parts of CSV files with stray quotes"
+"""The counter by which readers of CSV make the client warn."""
+
 T = TypeVar("T")
 
 

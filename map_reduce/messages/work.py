@@ -77,6 +77,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     escape: str = ""  # of CSV: the character before quotes within quoted fields
     quoted: bool = True  # whether quotes of CSV enclose fields
     texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
+    header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):
