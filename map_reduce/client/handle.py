@@ -26,9 +26,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import msgspec
 
 from map_reduce import errors
-from map_reduce.client.inputs import AnyInput, InRing, ItemInput, RingInput
+from map_reduce.client.inputs import AnyInput, InRing, ItemInput, RingInput, warn
 from map_reduce.client.progress import Bar, JobProgress, TimeSeen
 from map_reduce.client.shipping import unpickle, unpickle_next
+from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -426,6 +427,7 @@ class JobHandle(InRing):
         self._time = TimeSeen(began_s)
         self._combines = combines
         self._told = False
+        self._has_warned = False
         self._reads = list(reads)
         self._results: dict[Any, Any] | Broadcast | None = None
         self._released = False
@@ -760,6 +762,10 @@ class JobHandle(InRing):
             self._of_pairs(status)
             return RingInput(splits_of(self._all_parts(status)))
 
+    def fetch_block(self, ref: BlockRef, path: Path) -> Path:
+        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        return fetch_result(ref, path, self._access)
+
     # ------------------------------------------------------------------ inside
 
     def _delete(self) -> None:
@@ -843,6 +849,13 @@ class JobHandle(InRing):
             self.release()
             self._tell()
             raise error_of(status.failure)
+        if not self._has_warned and STRAY_QUOTES in dict(status.tally.counters):
+            self._has_warned = True
+            warn(
+                f"job {self.id} may have lost rows of CSV: stray quotes seem to join several rows "
+                "into one cell. The job's output names the lines. If quotes are text in these "
+                "files, pass Csv(…, quotes=False) or --no-quotes"
+            )
         return status
 
     def _out_of_time(self, timeout_s: float | None) -> JobTimeoutError:

@@ -65,6 +65,7 @@ from map_reduce.files import INPUT_FORMATS, Files
 from map_reduce.inputs.frames import FrameRows, is_frame, unfinished
 from map_reduce.late import Late
 from map_reduce.messages import (
+    BlockRef,
     FileText,
     Rows,
     Split,
@@ -300,6 +301,10 @@ class InRing:
 
     def as_source(self) -> AnyInput:
         """Return the input for a job; wait until it is there."""
+        raise NotImplementedError
+
+    def fetch_block(self, ref: BlockRef, path: Path) -> Path:
+        """Write a block of :meth:`as_source` to ``path``, and return that."""
         raise NotImplementedError
 
     def hold(self) -> None:
@@ -700,6 +705,10 @@ class Dataset(InRing):
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
         return RingInput(self._splits)
+
+    def fetch_block(self, ref: BlockRef, path: Path) -> Path:
+        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        return self._job.fetch_block(ref, path)
 
     def _delete(self) -> None:
         self._deleted = True
