@@ -13,6 +13,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -30,7 +31,7 @@ def reduce(word: str, lines: list[int]) -> list[int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Index the words of a text by line.")
-    parser.add_argument("--file", default=SAMPLE, help="a text file")
+    parser.add_argument("--file", action=StoreOnce, default=SAMPLE, help="a text file")
     parser.add_argument("--word", action="append", help="look up this word (may be repeated)")
     parser.add_argument("--letters", type=int, default=8, help="else print words this long or more")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")

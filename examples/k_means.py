@@ -15,6 +15,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.points")
 
@@ -56,7 +57,7 @@ def first_of(line_number: int, line: str) -> Iterator[tuple[Point, int]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Find the centres of clusters of points.")
-    parser.add_argument("--file", default=SAMPLE, help="lines of whole numbers")
+    parser.add_argument("--file", action=StoreOnce, default=SAMPLE, help="lines of whole numbers")
     parser.add_argument("--clusters", type=int, default=3, help="how many (default 3)")
     parser.add_argument("--rounds", type=int, default=50, help="how many at most (default 50)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.log")
 LINE = re.compile(
@@ -52,7 +53,9 @@ def print_table(title: str, kind: str, sums: dict[Key, Sums], top: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Summarise a log in the common log format.")
-    parser.add_argument("--file", default=SAMPLE, help="a log file, or a pattern for several")
+    parser.add_argument(
+        "--file", action=StoreOnce, default=SAMPLE, help="a log file, or a pattern for several"
+    )
     parser.add_argument("--top", type=int, default=5, help="paths and clients shown (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.links")
 ONE = 1_000_000_000
@@ -51,7 +52,9 @@ def gather(page: str, found: list[int | Links]) -> State:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Rank pages by who links to them.")
-    parser.add_argument("--file", default=SAMPLE, help="lines of a page and those it links to")
+    parser.add_argument(
+        "--file", action=StoreOnce, default=SAMPLE, help="lines of a page and those it links to"
+    )
     parser.add_argument("--steps", type=int, default=10, help="how many (default 10)")
     parser.add_argument("--top", type=int, default=5, help="how many pages to print (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")

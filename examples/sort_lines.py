@@ -11,6 +11,7 @@ from pathlib import Path
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 
@@ -26,7 +27,9 @@ def by_folded_line(line_number: int, line: str) -> list[tuple[tuple[str, str], N
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Sort the lines of a text.")
-    parser.add_argument("--file", default=SAMPLE, help="a text file, or a pattern for several")
+    parser.add_argument(
+        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
+    )
     parser.add_argument("--ignore-case", action="store_true", help="a and A are one letter")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()

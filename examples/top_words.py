@@ -13,6 +13,7 @@ from pathlib import Path
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -29,7 +30,9 @@ def by_letter(word: str, count: int) -> Iterator[tuple[str, tuple[int, str]]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="The most frequent words for each letter.")
-    parser.add_argument("--file", default=SAMPLE, help="a text file, or a pattern for several")
+    parser.add_argument(
+        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
+    )
     parser.add_argument("--top", type=int, default=3, help="words for each letter (default 3)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -30,7 +31,9 @@ def reduce(word: str, counts: list[int]) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Count the words of a text.")
-    parser.add_argument("--file", default=SAMPLE, help="a text file, or a pattern for several")
+    parser.add_argument(
+        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
+    )
     parser.add_argument("--top", type=int, default=10, help="how many words to print (default 10)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()

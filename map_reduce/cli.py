@@ -35,6 +35,7 @@ from typing import Any
 from map_reduce._version import VERSION
 from map_reduce.errors import ConfigError, MapError, MapReduceError, ReduceError, did_you_mean
 from map_reduce.files import INPUT_FORMATS
+from map_reduce.flags import StoreOnce
 from map_reduce.formats import BY_TASKS, FORMATS, split_format
 
 EXIT_FAILED = 1
@@ -149,12 +150,13 @@ def _add_run(commands: Any) -> None:
     ):
         add(
             f"--{role}",
+            action=StoreOnce,
             metavar="WHERE:NAME",
             help=f"the {role} function, as in jobs.py:count or package.module:count"
             + (f"; or a ready-made one, as in {ready}" if ready else ""),
         )
     for role in ("mapper", "combiner", "reducer"):
-        add(f"--{role}", metavar="COMMAND", help=f"a shell command as the {role}")
+        add(f"--{role}", action=StoreOnce, metavar="COMMAND", help=f"a shell command as the {role}")
     add(
         "--many-reducers",
         action="store_true",
@@ -166,23 +168,51 @@ def _add_run(commands: Any) -> None:
         metavar="ADDRESS",
         help="run the job on Dask, Ray or Spark, such as dask://HOST:8786",
     )
-    add("--encoding", default="utf-8", help="encoding of the files (default utf-8)")
+    add(
+        "--encoding",
+        action=StoreOnce,
+        default="utf-8",
+        help="encoding of the files (default utf-8)",
+    )
     add(
         "--input-format",
+        action=StoreOnce,
         default="lines",
         choices=INPUT_FORMATS,
         help="what map receives: lines (default), rows of CSV or Parquet, JSON, records of several "
         "lines, or whole files as text or bytes",
     )
-    add("--begin", metavar="PATTERN", help="how the first line of a record begins, such as '>'")
+    add(
+        "--begin",
+        action=StoreOnce,
+        metavar="PATTERN",
+        help="how the first line of a record begins, such as '>'",
+    )
     add(
         "--separator",
+        action=StoreOnce,
         metavar="TEXT",
         help=r"text between records, such as '\n\n', or between columns of CSV",
     )
-    add("--header", metavar="NAMES", help="names for the columns of CSV, such as city,amount")
-    add("--skip-lines", type=int, metavar="N", help="skip N lines above the first row of CSV")
-    add("--escape", metavar="SIGN", help=r"what stands before quotes within columns of CSV: '\'")
+    add(
+        "--header",
+        action=StoreOnce,
+        metavar="NAMES",
+        help="names for the columns of CSV, such as city,amount",
+    )
+    add(
+        "--skip-lines",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="skip N lines above the first row of CSV",
+    )
+    add(
+        "--escape",
+        action=StoreOnce,
+        metavar="SIGN",
+        help=r"what stands before quotes within columns of CSV: '\'",
+    )
     add(
         "--no-quotes",
         dest="quotes",
@@ -193,6 +223,7 @@ def _add_run(commands: Any) -> None:
     add("--sort", action="store_true", help="sort the results by key")
     add(
         "--sort-values",
+        action=StoreOnce,
         nargs="?",
         const="",
         metavar="WHERE:NAME",
@@ -239,7 +270,12 @@ def _add_jobs(commands: Any) -> None:
         "--pdb", action="store_true", help="open the debugger at the line that fails"
     )
     replay.add_argument(
-        "--record", type=int, default=1, metavar="N", help="choose another record that failed"
+        "--record",
+        action=StoreOnce,
+        type=int,
+        default=1,
+        metavar="N",
+        help="choose another record that failed",
     )
     _add_job(replay)
     replay.set_defaults(command=_replay)
@@ -379,20 +415,29 @@ def _add_dashboard(commands: Any) -> None:
 
 def _add_results(command: argparse.ArgumentParser) -> None:
     add = command.add_argument
-    add("--top", type=int, metavar="N", help="only the N results with the largest values")
+    add(
+        "--top",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="only the N results with the largest values",
+    )
     add("--json", action="store_true", help="print one [key, value] on each line")
     add(
         "--output",
+        action=StoreOnce,
         metavar="FOLDER",
         help="save the results as files in this folder, or at s3://BUCKET/NAME",
     )
     add(
         "--format",
+        action=StoreOnce,
         metavar="|".join(FORMATS),
         help="format of these files (default jsonl); csv.gz and others are compressed",
     )
     add(
         "--by",
+        action=StoreOnce,
         metavar="FUNCTION",
         help="function that names the file for each key; str: one file for each key",
     )
@@ -783,7 +828,12 @@ def add_certs_command(commands: Any) -> None:
 
     issue = actions.add_parser("issue", help="make the certificates of a node or a client")
     issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
-    issue.add_argument("--client", metavar="NAME", help="make the certificates of a client instead")
+    issue.add_argument(
+        "--client",
+        action=StoreOnce,
+        metavar="NAME",
+        help="make the certificates of a client instead",
+    )
     issue.add_argument(
         "--host", action="append", default=[], help="address or name of the node; can be repeated"
     )

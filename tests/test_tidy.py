@@ -52,6 +52,7 @@ LAYERS = {
     "machine": set(),
     "web_server": set(),
     "files": set(),
+    "flags": set(),
     "formats": {"columns"},
     "columns": {"formats"},
     "maps": set(),
@@ -59,7 +60,7 @@ LAYERS = {
     "job": {"files", "formats", "reducers"},
     "messages": set(),
     "counters": {"messages"},
-    "inputs": {"messages", "kernel", "formats"},
+    "inputs": {"messages", "kernel", "formats", "counters"},
     "transport": {"messages"},
     "ring": {"transport", "messages"},
     "blocks": {"ring", "transport", "messages", "folders"},
@@ -84,7 +85,7 @@ LAYERS = {
     "engines": {"server", "workers", "messages", "folders"},
     "testing": {
         *("client", "server", "jobs", "workers", "records", "blocks", "ring", "transport"),
-        *("messages", "counters", "job", "ordering", "folders"),
+        *("messages", "counters", "job", "ordering", "folders", "files", "flags"),
     },
     "mrjob": {"client", "server", "inputs", "counters", "job"},
     "simulation": {
@@ -93,7 +94,7 @@ LAYERS = {
     "certs": {"transport", "messages"},
     "cli": {
         *("mrjob", "client", "server", "certs", "transport", "messages"),
-        *("job", "files", "formats"),
+        *("job", "files", "formats", "flags"),
     },
     "__main__": {"cli"},
     "__init__": {"client", "files", "job", "counters", "maps", "reducers", "inputs"},

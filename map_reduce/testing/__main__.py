@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.errors import MapReduceError
+from map_reduce.flags import StoreOnce
 from map_reduce.testing.chaos import (
     SETTINGS,
     records_under_chaos,
@@ -25,13 +26,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--nodes", type=int, default=8, help="nodes of the ring (default 8)")
     parser.add_argument("--seconds", type=float, default=25.0, help="of faults (default 25)")
-    parser.add_argument("--seed", type=int, help="of the faults drawn (default: a new one)")
     parser.add_argument(
+        "--seed", action=StoreOnce, type=int, help="of the faults drawn (default: a new one)"
+    )
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument(
         "--bootstrap",
         action="store_true",
         help="instead, start all nodes at once and kill the one that they join in the middle",
     )
-    parser.add_argument(
+    instead.add_argument(
         "--records",
         action="store_true",
         help="instead, use records while nodes of a ring of five come and go, with their memory "

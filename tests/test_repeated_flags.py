@@ -1,0 +1,46 @@
+"""A flag that decides the answer does not replace its earlier value."""
+
+from __future__ import annotations
+
+import pytest
+
+from map_reduce import cli
+from map_reduce.testing import __main__ as chaos_command
+
+OF_RUN = (
+    *("map", "reduce", "combine", "mapper", "combiner", "reducer", "encoding", "begin", "top"),
+    *("separator", "header", "skip-lines", "escape", "sort-values", "output", "format", "by"),
+)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(f"run a.txt --{flag} 1 --{flag}=2" for flag in OF_RUN),
+        "run a.txt --input-format lines --input-f csv",
+        "run a.txt --sort-values --sort-values jobs.py:age",
+        "fetch 12ab --output a --output b",
+        "replay 12ab --record 1 --record 2",
+        "certs issue --client ann --client bob",
+    ],
+)
+def test_a_second_value_is_refused(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as caught:
+        cli._parser().parse_args(command.split())
+    assert caught.value.code == cli.EXIT_USAGE
+    assert "takes one value" in capsys.readouterr().err
+
+
+def test_equal_values_and_overrides_of_settings_are_accepted() -> None:
+    parser = cli._parser()
+    parser.parse_args(["run", "a.txt", "--map", "other"])
+    command = "run a.txt --map words --map words --memory 100 --memory 200 --sort --sort"
+    options = parser.parse_args(command.split())
+    assert (options.map, options.memory, options.sort) == ("words", 200, True)
+
+
+@pytest.mark.parametrize("flags", ["--seed 1 --seed 2", "--bootstrap --records"])
+def test_the_chaos_command_drops_no_run(flags: str) -> None:
+    with pytest.raises(SystemExit) as caught:
+        chaos_command.main([*flags.split(), "--rounds", "0"])
+    assert caught.value.code == cli.EXIT_USAGE
