@@ -29,23 +29,27 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from map_reduce.client.inputs import FileInput, as_several, read_input
 from map_reduce.client.shipping import pickle_functions_by_value, pickle_items, unpickle
-from map_reduce.counters import counting
+from map_reduce.counters import Origin, counting, telling
 from map_reduce.errors import MapReduceError, shortened
+from map_reduce.files import Files
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.messages import InlineItems
 from map_reduce.ordering import in_order
 from map_reduce.testing.cluster import ChaosCluster
+from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.testing.simulated import JobPlan, JobVerdict, UserWork, carry_out, draw_plan, shrink
 from map_reduce.tuples import NamedTuple
 
 
 def sequential(
-    data: Iterable[Any],
+    data: Any,
     map: Callable[..., Any],
     reduce: Callable[..., Any],
     combine: Callable[..., Any] | None = None,
@@ -56,19 +60,38 @@ def sequential(
     """Run a job in this process, in one loop.
 
     Args:
-        data: items, mapped with their index; or a mapping, mapped by key and value.
+        data: any input of ``startup``: items, a mapping, files, a data frame, a job or a dataset.
         combine: if given, called once for each key. A correct combiner does not change the result.
         sort: whether results are in the order of keys.
         sort_values: whether reduce gets sorted values; or a function that returns their sort key.
+
+    Raises:
+        InputError: the data cannot be read; the message names the file.
+        Exception: what the functions raise.
 
     >>> sequential(["a b", "b"], lambda n, line: [(w, 1) for w in line.split()],
     ...            lambda word, counts: sum(counts))
     {'a': 1, 'b': 2}
     """
+    with closing(read_records(data)) as records:
+        return _run_loop(records, map, reduce, combine, sort, sort_values)
+
+
+def _run_loop(
+    records: Iterable[InputRecord],
+    map: Callable[..., Any],
+    reduce: Callable[..., Any],
+    combine: Callable[..., Any] | None,
+    sort: bool = False,
+    sort_values: bool | Callable[[Any], Any] = False,
+) -> dict[Any, Any]:
     groups: dict[Any, list[Any]] = {}
-    for key, value in data.items() if isinstance(data, Mapping) else enumerate(data):
-        for k, v in map(key, value):
-            groups.setdefault(k, []).append(v)
+    origin = None
+    with telling(lambda: origin):
+        for record in records:
+            origin = record.origin
+            for k, v in map(record.key, record.value):
+                groups.setdefault(k, []).append(v)
     if combine is not None:
         groups = {k: [combine(k, values)] for k, values in groups.items()}
     if sort_values is not False:
@@ -119,7 +142,7 @@ class ChaosRun(NamedTuple):
 
 
 def run_under_chaos(
-    data: Iterable[Any],
+    data: Any,
     map: MapFunction,
     reduce: ReduceFunction,
     combine: ReduceFunction | None = None,
@@ -134,7 +157,7 @@ def run_under_chaos(
     """Run a job while nodes die or pause, and compare the result with :func:`sequential`.
 
     Args:
-        data: items or a mapping, as for ``startup``; read more than once.
+        data: any input of ``startup``. It has to fit in memory.
         seed: decides which nodes die or pause, and when; None draws one. Error messages contain it.
         nodes, slots, settings: of the ring; see :class:`ChaosCluster`.
         last_s: the map phase of a small job is made at least this long, by a pause before each
@@ -145,15 +168,18 @@ def run_under_chaos(
         AssertionError: the result differs, or the job failed; the message has the differences, the
             seed, and the faults.
     """
-    data = data if isinstance(data, Mapping) else list(data)
-    expected = sequential(data, map, reduce, combine)
+    records = list(read_records(data, keep=True))
+    reads_files = _are_files(data)
+    sent = data if reads_files else _copy_records(records)
+    expected = _run_loop(records, map, reduce, combine)
     with ChaosCluster(nodes, seed=seed, slots=slots, settings=settings) as cluster:
-        pause_s = last_s * nodes * slots / max(1, len(data))
+        pause_s = last_s * nodes * slots / max(1, len(records))
         problem = ""
         result: dict[Any, Any] = {}
         with cluster.server() as server, _Hurting(cluster) as hurting:
             try:
-                job = server.startup(data, _Stretched(map, pause_s), reduce, combine)
+                stretched = _Stretched(map if reads_files else partial(_map_record, map), pause_s)
+                job = server.startup(sent, stretched, reduce, combine)
                 result = job.result(timeout_s)
             except MapReduceError as error:
                 problem = f"the job ended with {type(error).__name__}: {error}"
@@ -166,6 +192,34 @@ def run_under_chaos(
             replay = f"run_under_chaos(..., seed={cluster.seed}, nodes={nodes}) hurts alike again"
             raise AssertionError("\n".join([problem, replay, *cluster.story]))
         return ChaosRun(cluster.seed, result, hurting.faults, tuple(cluster.story))
+
+
+def _are_files(data: Any) -> bool:
+    """Return whether the input consists of files that nodes can read a second time."""
+    parts = as_several(data)
+    if not all(isinstance(part, str | os.PathLike | Files) for part in parts):
+        return False
+    return all(
+        isinstance(files := read_input(part), FileInput) and not files.pipes for part in parts
+    )
+
+
+_SentRecord = tuple[Any, Any, str, int | None]
+"""A record's key and value, and the file and number of its origin."""
+
+
+def _copy_records(records: Sequence[InputRecord]) -> list[_SentRecord]:
+    """Return the records as nodes get them. Functions that run here cannot change these copies."""
+    items = [(key, value, *origin) for key, value, origin in records]
+    copies: list[_SentRecord] = unpickle(pickle_items(items))
+    return copies
+
+
+def _map_record(map: MapFunction, index: int, record: _SentRecord) -> list[Any]:
+    """Call map for a record of :func:`_copy_records` that was sent as an item."""
+    key, value, file, number = record
+    with telling(lambda: Origin(file, number)):
+        return list(map(key, value))
 
 
 class _Stretched:
@@ -245,7 +299,7 @@ class Simulated(NamedTuple):
 
 
 def simulate(
-    data: Iterable[Any],
+    data: Any,
     map: MapFunction,
     reduce: ReduceFunction,
     combine: ReduceFunction | None = None,
@@ -261,7 +315,7 @@ def simulate(
     or arrive twice.
 
     Args:
-        data: items or a mapping, as for ``startup``.
+        data: any input of ``startup``. It is read once, and has to fit in memory.
         sort, sort_values: as for ``startup``; the order of results is compared, too.
         seeds: the job runs once for each seed.
 
@@ -289,17 +343,16 @@ def simulate(
 class _Job:
     def __init__(
         self,
-        data: Iterable[Any],
+        data: Any,
         job: Job,
     ) -> None:
-        self._keyed = isinstance(data, Mapping)
-        self._records = list(data.items() if isinstance(data, Mapping) else data)
+        records = list(read_records(data, keep=True))
+        self._records = _copy_records(records)
         # Pickled before they run here, so that their state after the run is not sent.
         self._functions = pickle_functions_by_value(job)
         with counting() as counted:
-            whole = dict(self._records) if self._keyed else self._records
-            self.expected = sequential(
-                whole, job.map, job.reduce, job.combine, sort=job.sort, sort_values=job.sort_values
+            self.expected = _run_loop(
+                records, job.map, job.reduce, job.combine, job.sort, job.sort_values
             )
         self._sorts = job.sort
         self._counters = None if job.combine else dict(counted)
@@ -319,8 +372,7 @@ class _Job:
 
     def _split(self, size: int, start: int) -> InlineItems:
         items = self._records[start : start + size]
-        pickled = pickle_items(items, start, self._keyed)
-        return InlineItems(pickled, len(items), start, self._keyed)
+        return InlineItems(pickle_items(items, start), len(items), start, True, picked=True)
 
     def _judge(self, parts: list[bytes], counters: dict[str, int]) -> str | None:
         result: dict[Any, Any] = {}

@@ -45,7 +45,7 @@ def test_the_page_shows_what_it_says():
     parsed = doctest.DocTestParser().get_doctest(session, {}, "docs/testing.md", None, 0)
     assert doctest.DocTestRunner().run(parsed).attempted == 2
     assert doctest.DocTestRunner().run(parsed).failed == 0
-    assert "ten lines" in PAGE
+    assert "one plain loop" in PAGE
     assert reference.__doc__ is not None
 
 

@@ -1,0 +1,94 @@
+"""Reads any input of ``startup`` in this process, with the code that clients and workers use."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.cutting import lasting
+from map_reduce.client.inputs import (
+    FileInput,
+    InRing,
+    ItemInput,
+    RingInput,
+    as_several,
+    held,
+    read_input,
+)
+from map_reduce.client.odd_rows import warn_of_odd_rows
+from map_reduce.client.text import TextBlock, file_blocks, file_plan
+from map_reduce.counters import Origin
+from map_reduce.messages import BlockRef, BlockText, Split
+from map_reduce.tuples import NamedTuple
+from map_reduce.workers.reading import batches_of, origin_of
+
+
+class InputRecord(NamedTuple):
+    """The two arguments of one call of map, and what ``origin()`` returns in that call."""
+
+    key: Any
+    value: Any
+    origin: Origin
+
+
+def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, None, None]:
+    """Yield the records of an input in the order of the sequential run.
+
+    Args:
+        keep: whether the caller keeps the records. If so, an item that its iterator changes later
+            is copied.
+
+    Raises:
+        InputError: as ``startup`` or its job would.
+        MapReduceError: the input is a job that has failed, or its data cannot be fetched.
+    """
+    with ExitStack() as stack:
+        for part in held(data):
+            stack.callback(part.let_go)
+        parts = as_several(data)
+        sources = [one.as_source() if isinstance(one, InRing) else read_input(one) for one in parts]
+        for part, source in zip(parts, sources, strict=True):
+            if isinstance(source, ItemInput):
+                yield from _read_items(source, keep)
+            elif isinstance(source, FileInput):
+                yield from _read_files(source)
+            else:
+                yield from _read_ring(source, part.fetch_block)
+
+
+def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:
+    items = lasting(source.records) if keep and not source.lasts else source.records
+    for index, item in enumerate(items):
+        key, value = item if source.keyed else (index, item)
+        yield InputRecord(key, value, Origin("", index))
+
+
+def _read_files(files: FileInput) -> Iterator[InputRecord]:
+    warn_of_odd_rows(files)
+    if not files.pipes:
+        for split in file_plan(files, slots=1).splits:
+            yield from _read_split(split, None)
+        return
+    with tempfile.TemporaryDirectory(prefix="map-reduce-input-") as folder:
+        path = Path(folder, "block")
+        for block in file_blocks(files, slots=1):
+            assert isinstance(block, TextBlock), "unreadable files raise an error"
+            ref = BlockRef(path.name, path.write_bytes(block.data), b"")
+            text = BlockText(ref, block.path, block.start, block.first_line, block.format)
+            yield from _read_split(text, path)
+
+
+def _read_ring(source: RingInput, fetch: Callable[[BlockRef, Path], Path]) -> Iterator[InputRecord]:
+    for split in source.splits:
+        ref = getattr(split, "ref", None)
+        with tempfile.TemporaryDirectory(prefix="map-reduce-input-") as folder:
+            yield from _read_split(split, ref and fetch(ref, Path(folder, "block")))
+
+
+def _read_split(split: Split, block: Path | None) -> Iterator[InputRecord]:
+    for batch in batches_of(split, block):
+        for index, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
+            yield InputRecord(key, value, origin_of(split, batch, index))

@@ -1,0 +1,87 @@
+"""The testing tools take every input of ``startup``, and map the same records."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from input_samples import SAMPLES
+
+from map_reduce import Csv, Files, ServerInterface, origin, reducers
+from map_reduce.errors import InputMissingError
+from map_reduce.testing import run_under_chaos, sequential, simulate
+
+
+def describe(key: Any, value: Any) -> Iterator[tuple[str, Any]]:
+    yield "records", (key, str(value), tuple(origin()))
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ServerInterface]:
+    with ServerInterface(quiet=True) as started:
+        yield started
+
+
+def check(server: ServerInterface, data: Any) -> None:
+    found = sequential(data, describe, reducers.collect)
+    assert found["records"]
+    assert simulate(data, describe, reducers.collect, seeds=[1, 2]).result == found
+    assert server.startup(data, describe, reducers.collect).result(60) == found
+
+
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_kinds_of_files(server: ServerInterface, tmp_path: Path, kind: str) -> None:
+    path = tmp_path / "a"
+    path.write_bytes(SAMPLES[kind].of(["ann", "bob", "eve"]))
+    check(server, SAMPLES[kind].files(path))
+
+
+def test_paths_patterns_and_collections(server: ServerInterface, tmp_path: Path) -> None:
+    import pyarrow as pa
+
+    first, second = tmp_path / "a.txt", tmp_path / "b.txt"
+    first.write_text("x,y\n1,2\n")
+    second.write_text("three\n")
+    paths = [str(first), first, [second, first], f"{tmp_path}/*.txt", first.as_uri()]
+    others = [{"a": 1, "b": 2}, range(3), pa.table({"n": [1, 2]}), [Csv(first), ["item"]]]
+    for data in (*paths, *others):
+        check(server, data)
+
+
+def test_jobs_and_datasets(server: ServerInterface, tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("x,y\n1,2\n3,4\n")
+    job = server.startup(range(3), lambda index, n: [(n, os.urandom(50_000))], reducers.collect)
+    with server.dataset(Csv(path)) as rows, server.dataset({"a": 1}) as pairs:
+        for data in (rows, pairs, [rows, Files(path)]):
+            check(server, data)
+    found = sequential(job, describe, reducers.collect)
+    assert server.startup(job, describe, reducers.collect).result(60) == found
+    assert len(job.result()) == 3
+
+
+def test_a_pipe() -> None:
+    reading, writing = os.pipe()
+    with open(reading), open(writing, "w") as pipe:
+        pipe.write("x\ny\n")
+        pipe.close()
+        found = sequential(f"/dev/fd/{reading}", lambda n, line: [(line, n)], reducers.sum)
+    assert found == {"x": 0, "y": 1}
+
+
+def test_a_text_is_not_taken_for_its_letters() -> None:
+    with pytest.raises(InputMissingError, match=r"pass a list: \[text\]"):
+        sequential("some words", describe, reducers.collect)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_items", [False, True])
+def test_files_under_chaos(tmp_path: Path, with_items: bool) -> None:
+    path = tmp_path / "a.txt"
+    path.write_text("x\n")
+    data = [Files(path), iter("y")] if with_items else str(path)
+    run = run_under_chaos(data, describe, reducers.collect, nodes=3, last_s=0, seed=1)
+    assert run.result["records"] == [(0, "x", (str(path), 0)), (0, "y", ("", 0))][: 1 + with_items]
