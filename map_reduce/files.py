@@ -70,15 +70,16 @@ class Csv(Files):
         paths, encoding, errors, storage_options: as for :class:`Files`.
         header: True, the default: the first row names the columns, and ``row`` is a dict of texts.
             A list of names, for files without such a row: the same. False: ``row`` is a list.
-        separator: text between columns; by default the one in the first row: a comma, semicolon,
-            bar or tab.
+        separator: text between columns; by default the one that fits the first rows: a comma,
+            semicolon, bar or tab.
         skip_lines: number of lines above the first row, such as a title.
         escape: the character before quotes within quoted fields, such as ``"\\\\"`` in files that
             Spark has written. By default they are doubled.
         quotes: False if quotes are text like any other, as in many TSV files.
 
     Quoted fields can contain line ends. Empty rows, and rows that repeat the names of the columns,
-    are left out. Cells missing at the end of a row are empty.
+    are left out. Cells missing at the end of a row are empty. If stray quotes seem to join several
+    rows into one cell, the job warns.
     """
 
     header: bool | tuple[str, ...] = True

@@ -49,6 +49,7 @@ from map_reduce.inputs.rows import (
     begin,
     kind_of,
     line_ends,
+    lines_backwards,
     look,
 )
 from map_reduce.late import Log
@@ -122,11 +123,11 @@ class TextBlock(msgspec.Struct, frozen=True):
     def records(self, bytes_max: int) -> list[tuple[Any, Any, str, int]]:
         """Return the first records with their keys, file and number, without those that cannot be
         decoded."""
-        lines = Lines(self.path, self.format, self.start, keep_bad=True)
+        lines = Lines(self.path, self.format, self.start, keep_bad=True, is_sample=True)
         kind = kind_of(self.format)
         data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
         if len(data) < len(self.data):
-            data = next(kind.whole(lines, [(data, 0)]))[0]
+            data = next(kind.whole(lines, [(data, 0), (self.data[bytes_max:], 0)]))[0]
         return [
             (number if kind.unit else self.path, record, self.path, number)
             for numbers, records, _ in kind.read(lines, [(data, 0)], self.first_line)
@@ -530,11 +531,16 @@ def record_starts(
     cuts = line_cuts(file, path, size, shares, ends, start)
     sign = kind.sign(format)
     counts = _counted(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
-    lines, signs = accumulate(counts[0]), accumulate(counts[1]) if sign else itertools.repeat(0)
+    signs = counts[1] if sign else itertools.repeat(0)
+
+    def read(first: int, end: int) -> bytes:
+        return b"".join(data for _, data in _read(file, path, first, end, len(ends.mark)))
+
     starts = [(start, 0)]
-    for cut, line, before in zip(cuts[1:], lines, signs, strict=False):
+    for cut, line, has_signs in zip(cuts[1:], accumulate(counts[0]), signs, strict=False):
         if cut <= starts[-1][0]:
             continue  # the previous cut has already moved past it
+        before = lines_backwards(read, starts[-1][0], cut, ends) if has_signs else ()
         size_bytes, skipped = kind.skip(_lines(file, path, cut, size, ends), format, before)
         if cut + size_bytes >= size:
             break

@@ -1,9 +1,8 @@
 """Reads rows of CSV with Python's ``csv`` module, numbered by the lines in which they begin.
 
-A row can continue over several lines if a quoted field contains line ends. So text is cut at line
-ends with an even number of quotes before them. Quotes in fields that are not quoted can make that
-wrong. Since each part begins where another ends, all parts have complete rows if none ends inside a
-field. A part that does raises an error.
+A row can continue over several lines if a quoted field contains line ends. So text is cut only at
+line ends where no such field is open (``csv_quotes.py``), and the rows of the parts are those of
+the whole file.
 
 This module is imported only if there is CSV to read.
 """
@@ -13,6 +12,7 @@ from __future__ import annotations
 import csv
 import re
 import sys
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,7 +23,21 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.counters import STRAY_QUOTES, counter
 from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
+from map_reduce.inputs.csv_quotes import (
+    QuotedFields,
+    has_separators,
+    swallows_rows,
+    with_doubled_quotes,
+)
+from map_reduce.inputs.csv_separator import (
+    QUOTED_TO_END,
+    SEPARATORS,
+    csv_reader,
+    detect_separator,
+    with_space,
+)
 from map_reduce.inputs.rows import (
     LOOK_BYTES,
     FoundRecords,
@@ -33,9 +47,11 @@ from map_reduce.inputs.rows import (
     RecordKind,
     Undecodable,
     bad_record,
+    decode_leniently,
     is_safe,
     line_ends,
     quotes,
+    readable,
 )
 from map_reduce.messages.work import Rows, TextFormat
 
@@ -43,13 +59,14 @@ ROW_LINES_MAX = 1 << 20
 ROW_BYTES_MAX = 64 << 20
 HEADER_LINES_MAX = 100
 LINES_BELOW_TITLE = 20
+SAMPLE_LINES = 200
 COLUMNS_IN_CODE_MAX = 200
 FIELD_LETTERS_MAX = 1 << 30
 LINES_AT_ONCE = 1 << 9
 
-_SEPARATORS = ",;\t|"
+_SPACED = [f"{sign} " for sign in SEPARATORS]
 _UNUSUAL_SEPARATORS = "^:~¦§\x01\x1f"
-_EMPTY = f" \r\n{_SEPARATORS}"
+_EMPTY = f" \r\n{SEPARATORS}"
 """The characters of an empty row. Spreadsheets write rows that contain only separators."""
 
 _MARK = "\ufeff"
@@ -59,7 +76,6 @@ _END_OF_DOS = "\x1a"
 """What Windows' copy command writes at the end of joined files."""
 
 _QUOTED = re.compile(r'"[^"]*"')
-_QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
 _OTHERS = {
     '{"': ("JSON", "Pass JsonLines(…)"),
     "[{": ("JSON", "Pass JsonArray(…)"),
@@ -78,18 +94,20 @@ _CONTINUED = csv.Error(
     "--no-quotes"
 )
 
+_IF_TEXT = "If quotes are text in this file, pass Csv(…, quotes=False) or --no-quotes"
+
 _END = "\x1eend"
 """Added after the last line, so that csv shows whether a row has ended there."""
 
 
 class CsvRows(RecordKind):
-    """CSV rows. If fields can be quoted, rows end where the number of quotes is even."""
+    """CSV rows. If fields can be quoted, rows end at the line ends outside of such fields."""
 
     follows_lines = False
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows)
-        self.is_cut = not rows.escape  # since quotes are counted
+        self.is_cut = not rows.escape  # escaped quotes are converted from the beginning on
 
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
@@ -99,10 +117,10 @@ class CsvRows(RecordKind):
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        if not self.rows.escape:
+        if not (self.rows.escape and self.rows.quoted):
             return lines.format, pieces
         rows = msgspec.structs.replace(self.rows, escape="")
-        doubled = with_doubled_quotes(pieces, self.rows.escape.encode())
+        doubled = with_doubled_quotes(lines.whole(pieces), lines.format, [rows.separator or ","])
         return msgspec.structs.replace(lines.format, rows=rows), doubled
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
@@ -116,11 +134,14 @@ class CsvRows(RecordKind):
     def sign(self, format: TextFormat) -> LineEnds | None:
         return quotes(format) if self.rows.quoted else None
 
-    def skip(self, lines: Iterator[bytes], format: TextFormat, before: int) -> tuple[int, int]:
+    def skip(
+        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
+    ) -> tuple[int, int]:
         """Skip to the end of the row if the cut is inside one of its quoted fields."""
-        count, size_bytes, skipped = quotes(format).count, 0, 0
-        while before % 2 and (line := next(lines, None)):
-            before += count(line)
+        fields = QuotedFields(format)
+        is_open, size_bytes, skipped = fields.is_open_after(before), 0, 0
+        while is_open and (line := next(lines, None)):
+            is_open = fields.is_open_after([line], was_open=True)
             size_bytes += len(line)
             skipped += 1
             if size_bytes > ROW_BYTES_MAX or skipped > ROW_LINES_MAX:
@@ -144,15 +165,19 @@ def after_header(
             f"save {path!r} in UTF-8, for example with iconv"
         )
     format = _with_row_end(first[start:], format)
+    ends = line_ends(format)
     taken: list[int] = []
+
+    def pieces_from(position: int) -> Iterable[PieceAt]:
+        pieces = ((line, len(line)) for line in ends.lines(first[position:]))
+        if not (rows.escape and rows.quoted):
+            return pieces
+        return with_doubled_quotes(pieces, format, [rows.separator] if rows.separator else _SPACED)
 
     def texts() -> Iterator[str]:
         lines = Lines(path, format, start)
-        for line in lines.ends.lines(first[start:]):
-            taken.append(len(line))
-            if rows.escape:
-                doubled = with_doubled_quotes([(line, 0)], rows.escape.encode())
-                line = b"".join(data for data, _ in doubled)
+        for line, size_bytes in pieces_from(start):
+            taken.append(size_bytes)
             yield from (f"{text}\n" for text in lines.decoded(line))
 
     left = texts()
@@ -174,22 +199,38 @@ def after_header(
         raise InputUnreadableError(
             f"{path!r} is not CSV but {what}: {shortened(line.strip())!r}. {advice}"
         )
-    separator = separator or _separator(line, path, number)
-    columns = rows.columns
-    if rows.named and not columns:
-        _, *others = _QUOTED_TO_END.sub("", line).split(separator)
-        if others and all(name.startswith(" ") for name in others):
-            separator = f"{separator} "
-        where = f"line {number} of {path!r}"
-        columns = _names(_reader(chain((line,), left), separator, quoted=rows.quoted), where)
-        columns = tuple(name.lstrip(_MARK).strip() for name in columns)
+    where = f"line {number} of {path!r}"
+    sample = [
+        decode_leniently(data, format).rstrip("\r\n").lstrip(_MARK) + "\n"
+        for data, _ in islice(pieces_from(start + sum(taken[:-1])), SAMPLE_LINES)
+    ]
+    if not separator:
+        with _long_fields():
+            separator = detect_separator(sample, rows, path, number)
+    header = rows.header or rows.columns
+    if rows.named and not header:
+        separator = with_space(separator, line)
+        header = _read_header(chain((line.lstrip(_MARK),), left), separator, rows.quoted, where)
+        columns = _column_names(header, where)
+        if start + sum(taken) >= LOOK_BYTES and not first.endswith(ends.mark):
+            raise InputUnreadableError(
+                f"the names of the columns in {where} do not end within the first "
+                f"{LOOK_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
+            )
     else:
+        columns = _numbered_repeats(rows.columns)
         taken.pop()  # the first row, which was only inspected
     size_bytes, lines = sum(taken), len(taken)
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
-        where = f"line {number} of {path!r} (counted from 0)"
-        _check_no_title(columns[0], zip(count(lines), left), separator, where)
-    settled = msgspec.structs.replace(rows, separator=separator, columns=columns, skip=0)
+        below = zip(count(lines), sample[lines - number :])
+        _check_no_title(columns[0], below, separator, f"{where} (counted from 0)")
+    settled = msgspec.structs.replace(
+        rows,
+        separator=separator,
+        columns=columns,
+        skip=0,
+        header=() if header == columns else header,
+    )
     return msgspec.structs.replace(format, rows=settled), start + size_bytes, lines
 
 
@@ -200,72 +241,16 @@ def _has_bytes(sign: str, format: TextFormat) -> bool:
     )
 
 
-def with_doubled_quotes(pieces: Iterable[PieceAt], escape: bytes) -> Iterator[PieceAt]:
-    """Yield the same rows as the csv module reads them: with ``""`` for an escaped quote.
-
-    Only quoted fields are changed; in others, Spark writes backslashes as they are.
-    """
-    escaped = re.compile(re.escape(escape) + b"(.)", re.DOTALL)
-    data, is_quoted, end, read = b"", False, 0, 0
-
-    def doubled(found: re.Match[bytes]) -> bytes:
-        nonlocal is_quoted, end
-        is_quoted ^= data.count(b'"', end, found.start()) % 2 == 1
-        end = found.end()
-        if not is_quoted or found[1] not in (b'"', escape):
-            return found[0]
-        return b'""' if found[1] == b'"' else escape
-
-    for more, read in pieces:
-        data, end = data[end:] + more, 0
-        changed = escaped.sub(doubled, data)
-        is_cut = data.endswith(escape, end)  # the next piece has what it escapes
-        is_quoted ^= data.count(b'"', end) % 2 == 1
-        end = len(data) - is_cut
-        if whole := changed.removesuffix(escape) if is_cut else changed:
-            yield whole, read
-    if rest := data[end:]:
-        yield rest, read
-
-
 def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
     """Detect rows that end with ``\\r``, although lines within a cell end with ``\\n``: so Excel
     saves "CSV (Macintosh)"."""
     line = text[: line_ends(format).first(text)].decode(format.encoding, "replace")
     if format.line_end != "\n" or "\r" not in line[:-2] or not format.rows.quoted:
         return format
-    unquoted = _QUOTED_TO_END.sub("", text.decode(format.encoding, "replace"))
+    unquoted = QUOTED_TO_END.sub("", text.decode(format.encoding, "replace"))
     if "\n" in unquoted or "\r" not in unquoted:
         return format
     return msgspec.structs.replace(format, line_end="\r")
-
-
-def _reader(
-    lines: Iterable[str], separator: str, *, quoted: bool = True, strict: bool = False
-) -> Any:
-    """``separator``: one character, and a space if spaces after it do not belong to the column."""
-    return csv.reader(
-        lines,
-        delimiter=separator[0],
-        skipinitialspace=len(separator) > 1,
-        quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
-        strict=strict,
-    )
-
-
-def _separator(line: str, path: str, number: int) -> str:
-    """Detect the separator of columns: the usual one that occurs most often in a row."""
-    unquoted = _QUOTED.sub("", line)
-    [(sign, most), (other, as_many), *_] = Counter(
-        {sign: unquoted.count(sign) for sign in _SEPARATORS}
-    ).most_common()
-    if most and most == as_many:
-        raise InputUnreadableError(
-            f"the columns in line {number} of {path!r} may be separated by {sign!r} or {other!r}: "
-            f"{shortened(line.strip())!r}; pass the right one, as in Csv({path!r}, "
-            f"separator={sign!r})"
-        )
-    return sign
 
 
 def _check_no_title(
@@ -282,7 +267,7 @@ def _check_no_title(
         for number, line in islice(below, LINES_BELOW_TITLE)
         if line.strip(_EMPTY)
     ]
-    for sign in _SEPARATORS:
+    for sign in SEPARATORS:
         rows = [(number, line.count(sign)) for number, line in lines]
         while rows and not rows[0][1]:  # more lines of the title
             del rows[0]
@@ -305,16 +290,31 @@ def _check_no_title(
             )
 
 
-def _names(reader: Any, where: str) -> tuple[str, ...]:
+def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str) -> tuple[str, ...]:
+    """Return the cells of the first row, and take no more lines than it has."""
+    reader = csv_reader(chain(lines, (_END,)), separator, quoted=quoted)
     try:
-        names: list[str] = next(reader, [])
+        cells: list[str] = next(reader)
     except csv.Error as error:
         raise InputUnreadableError(f"{where} is not a valid row of CSV: {error}") from error
-    while names and not names[-1]:
-        names.pop()
+    if reader.line_num > HEADER_LINES_MAX or cells[-1].endswith(_END):
+        raise InputUnreadableError(f"{where} has a quoted field without an end. {_IF_TEXT}")
+    if swallows_rows(cells, separator, 0):
+        raise InputUnreadableError(
+            f"{where} has a quoted name that seems to contain rows. {_IF_TEXT}; if it is a name, "
+            "pass skip_lines= and header=[…]"
+        )
+    return tuple(cells)
+
+
+def _column_names(header: Sequence[str], where: str) -> tuple[str, ...]:
+    """Return the names without spaces around them, unless only these tell two names apart."""
+    written = list(header)
+    while written and not written[-1]:
+        written.pop()
+    uses = Counter(name.strip() for name in written)
+    names = [name.strip() if uses[name.strip()] == 1 else name for name in written]
     twice = [name for name, count in Counter(names).items() if count > 1]
-    if reader.line_num > HEADER_LINES_MAX:
-        raise InputUnreadableError(f"{where} has a quoted field without an end")
     if not names or twice:
         what = f"names {len(names)} columns, several of them {twice[0]!r}" if names else "is empty"
         raise InputUnreadableError(
@@ -325,16 +325,28 @@ def _names(reader: Any, where: str) -> tuple[str, ...]:
     return tuple(names)
 
 
+def _numbered_repeats(names: Sequence[str]) -> tuple[str, ...]:
+    """Make the user's names unique: of equal ones, all but the last get a number, as in ``x.1``."""
+    uses_left, used = Counter(names), set(names)
+    unique = []
+    for name in names:
+        uses_left[name] -= 1
+        numbered = (f"{name}.{number}" for number in count(1))
+        unique.append(next(one for one in numbered if one not in used) if uses_left[name] else name)
+        used.add(unique[-1])
+    return tuple(unique)
+
+
 def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
     """Yield the same bytes, cut at ends of rows.
 
     Raises:
         InputUnreadableError: a row is too long.
     """
-    signs = quotes(lines.format)
+    fields = QuotedFields(lines.format)
     held: list[bytes] = []
     held_bytes = cut = before = 0
-    odd = False
+    is_open = False
     for data, bytes_in in lines.whole(pieces):
         # More text follows, so it has to be cut. The end of a text always ends a row.
         if cut:
@@ -347,30 +359,10 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
             )
         held.append(data)
         held_bytes += len(data)
-        cut, odd = _row_end(lines.ends, signs, data, odd)
+        cut, is_open = fields.last_row_end(data, is_open)
         before = bytes_in
     if held:
         yield b"".join(held), before
-
-
-def _row_end(ends: LineEnds, signs: LineEnds, data: bytes, odd: bool) -> tuple[int, bool]:
-    """The end of the last complete row in some lines, or 0 if there is none, and whether a row goes
-    on after them.
-
-    ``odd``: whether a row goes on before them.
-    """
-    end = ends.last(data)
-    odd ^= bool(signs.count(data[:end]) & 1)
-    if not odd:
-        return end, False
-    width = len(signs.mark)
-    while quote := signs.last(data, end):  # it opens a field that goes on
-        closed = signs.last(data, quote - width)
-        end = ends.last(data, quote - width)
-        if end > closed or not closed:
-            return end, True
-        end = closed - width
-    return 0, True
 
 
 # ---------------------------------------------------------------------- reading
@@ -385,8 +377,10 @@ class CsvReader:
         self._separator = rows.separator or ","
         self._columns = rows.columns
         self._named = rows.named
-        self._reader = partial(_reader, separator=self._separator, quoted=rows.quoted)
+        self._reader = partial(csv_reader, separator=self._separator, quoted=rows.quoted)
         self._names = [*rows.columns] if rows.named and len(rows.columns) > 1 else None
+        self._header = [*rows.header] if self._names and rows.header else None
+        self._has_warned = False
         self._has_rows = False
         self._dicts = _maker_of_dicts(rows.columns)
 
@@ -400,7 +394,7 @@ class CsvReader:
             held += lines
             if tried:  # a quoted field goes on, up to the next quote
                 letters += sum(map(len, lines))
-                can_end = can_end or any('"' in line for line in lines)
+                can_end = can_end or any(type(line) is not str or '"' in line for line in lines)
                 is_endless = len(held) > ROW_LINES_MAX or letters > ROW_BYTES_MAX
                 if not can_end and is_endless:
                     break
@@ -423,8 +417,8 @@ class CsvReader:
             bound = f" in {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
             raise InputUnreadableError(
                 f"line {first} of {self._lines.path} (counted from 0) has a quoted field without "
-                f"an end{bound}: {shortened(str(held[0]))!r}. If quotes are text in this file, "
-                'pass Csv(…, quotes=False) or --no-quotes; if they are written as \\", pass '
+                f"an end{bound}: {shortened(str(held[0]))!r}. {_IF_TEXT}; "
+                'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
 
@@ -433,8 +427,9 @@ class CsvReader:
         bad = {}
         if self._lines.keep_bad:
             bad = {at: line for at, line in enumerate(lines) if type(line) is Undecodable}
-        texts = ["" if at in bad else line for at, line in enumerate(lines)] if bad else lines
-        rows, ends = self._rows(texts)
+        encoding = self._lines.format.encoding
+        texts = [readable(line, encoding).lstrip(_MARK) for line in lines] if bad else lines
+        rows, ends = self._rows(texts, first)
         rows.pop()  # it contains the end mark
         used = ends[-2] if len(ends) > 1 else 0
         numbers: Sequence[int] = range(first, first + used)
@@ -453,7 +448,7 @@ class CsvReader:
                 values.append(value)
         return keys, values, used
 
-    def _rows(self, texts: list[str]) -> tuple[list[Any], Sequence[int]]:
+    def _rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
         """All rows or errors in their place, and for each the number of lines to its end."""
         has_faults = False
         with _long_fields():
@@ -469,19 +464,52 @@ class CsvReader:
         rows: list[Any] = []
         ends: list[int] = []
         with _long_fields():
-            while not ends or ends[-1] <= len(texts):
-                try:
-                    for row in reader:
-                        rows.append(row)
-                        ends.append(reader.line_num)
-                except csv.Error as error:
-                    rows.append(error)
+            try:
+                for row in reader:
+                    rows.append(row)
                     ends.append(reader.line_num)
+            except csv.Error:
+                rows, ends = self._row_by_row(texts)
         if has_faults:
             for at, (start, end) in enumerate(pairwise([0, *ends[:-1]])):
                 if type(rows[at]) is list:
                     rows[at] = self._fault("\n".join(texts[start:end])) or rows[at]
+        self._check_quotes(rows[:-1], ends, first)
         return rows, ends
+
+    def _row_by_row(self, texts: list[str]) -> tuple[list[Any], list[int]]:
+        """Parse each row on its own. After an error the csv module forgets an open quoted field,
+        and would disagree with the cuts about where the next row begins."""
+        fields = QuotedFields(self._lines.format)
+        rows: list[Any] = []
+        ends = [0]
+        is_open = False
+        for end, text in enumerate(texts, 1):
+            is_open = self._lines.format.rows.quoted and fields.is_open_after_text([text], is_open)
+            if not is_open:
+                try:
+                    rows.append(next(self._reader(["\n".join(texts[ends[-1] : end])])))
+                except csv.Error as error:
+                    rows.append(error)
+                ends.append(end)
+        return [*rows, [_END]], [*ends[1:], len(texts) + 1]
+
+    def _check_quotes(self, rows: list[Any], ends: Sequence[int], first: int) -> None:
+        """Warn of the first row that seems to contain other rows between stray quotes."""
+        if self._has_warned or self._lines.is_sample:
+            return
+        separator, columns = self._separator, len(self._columns)
+        if columns != 1 and set(map(type, rows)) == {list}:  # check all rows at once, for speed
+            cells = [cell for row in rows for cell in row if "\n" in cell]
+            if not has_separators("\0".join(cells), separator):
+                return
+        for row, start, end in zip(rows, chain((0,), ends), ends, strict=False):
+            if end - start > 1 and (
+                row is _CONTINUED or (type(row) is list and swallows_rows(row, separator, columns))
+            ):
+                self._has_warned = True
+                _warn_of_stray_quotes(self._lines.path, first + start, first + end - 1)
+                return
 
     def _fault(self, text: str) -> csv.Error | None:
         """What is wrong with the quotes in a row, which the csv module would remove."""
@@ -498,6 +526,7 @@ class CsvReader:
             width = len(self._columns) or max(map(len, rows), default=0)
             if (
                 self._names in rows
+                or (self._header and self._header in rows)
                 or [""] * width in rows
                 or not (self._named or set(map(len, rows)) <= {width})
             ):
@@ -519,7 +548,7 @@ class CsvReader:
         width = len(self._columns)
         if (
             not any(row)
-            or row == self._names
+            or row in (self._names, self._header)
             or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
         ):
             return None
@@ -534,6 +563,8 @@ class CsvReader:
 
     def _advice(self, row: list[str], number: int) -> str:
         """What to do about a row with a wrong number of columns."""
+        if swallows_rows(row, self._separator, len(self._columns)):
+            return f"Quotes join it with the next lines. {_IF_TEXT}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
             return (
@@ -551,6 +582,23 @@ class CsvReader:
             f"skip_lines={number}) or --skip-lines {number}. If {self._separator!r} is not the "
             "separator, pass the right one"
         )
+
+
+def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
+    """Warn in this process. In a job, the counter makes the client warn, too.
+
+    Raises:
+        InputUnreadableError: the user's filter turns warnings into errors.
+    """
+    counter(STRAY_QUOTES).add()
+    try:
+        warnings.warn(
+            f"quotes make one row of lines {first_line} to {last_line} of {path} (counted from 0), "
+            f"which look like rows of their own. {_IF_TEXT}",
+            stacklevel=1,
+        )
+    except UserWarning as warning:
+        raise InputUnreadableError(str(warning)) from None
 
 
 @lru_cache(maxsize=16)

@@ -24,7 +24,16 @@ from typing import Any
 import msgspec
 
 from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.inputs.rows import FoundRecords, Lines, PieceAt, RecordKind, Undecodable, is_safe
+from map_reduce.inputs.rows import (
+    FoundRecords,
+    Lines,
+    PieceAt,
+    RecordKind,
+    Undecodable,
+    decode_leniently,
+    is_safe,
+    readable,
+)
 from map_reduce.messages.base import json_decoder
 from map_reduce.messages.work import Rows, TextFormat
 
@@ -108,7 +117,9 @@ class Grouped(RecordKind):
         if held and (value := _joined(held)) != "":
             yield [first], [value], bytes_in
 
-    def skip(self, lines: Iterator[bytes], format: TextFormat, before: int) -> tuple[int, int]:
+    def skip(
+        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
+    ) -> tuple[int, int]:
         size_bytes = skipped = 0
         for line in lines:
             is_mark = self._is_mark(line, format)
@@ -124,14 +135,14 @@ class Grouped(RecordKind):
         """The positions of lines that begin or separate records."""
         match = self._match
         if lines.keep_bad:
-            texts = [_readable(text, lines.format.encoding) for text in texts]
+            texts = [readable(text, lines.format.encoding) for text in texts]
         if self._separates:
             separator = self.rows.separator
             return [at for at, text in enumerate(texts) if text == separator]
         return [at for at, text in enumerate(texts) if match(text)]
 
     def _is_mark(self, line: bytes, format: TextFormat) -> bool:
-        text = line.decode(format.encoding, "replace").removesuffix(format.line_end)
+        text = decode_leniently(line, format).removesuffix(format.line_end)
         return self._match(text.removesuffix("\r")) is not None
 
     def _last_cut(self, lines: Lines, data: bytes) -> int | None:
@@ -143,11 +154,6 @@ class Grouped(RecordKind):
                 return end if self._separates else start
             end = start
         return None
-
-
-def _readable(line: Any, encoding: str) -> str:
-    data = line.data if type(line) is Undecodable else line
-    return data.decode(encoding, "replace") if isinstance(data, bytes) else str(data)
 
 
 def _joined(lines: list[Any]) -> Any:

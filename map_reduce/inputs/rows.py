@@ -121,6 +121,37 @@ def quotes(format: TextFormat) -> LineEnds:
     return _line_ends(format.encoding, '"')
 
 
+def decode_leniently(data: bytes, format: TextFormat) -> str:
+    """Decode some lines as their reader does, but replace the bytes that it would refuse."""
+    try:
+        return data.decode(format.encoding, format.errors)
+    except UnicodeError:
+        return data.decode(format.encoding, "replace")
+
+
+BACKWARDS_BYTES_MIN, BACKWARDS_BYTES_MAX = 1 << 10, 4 << 20
+
+
+def lines_backwards(
+    read: Callable[[int, int], bytes], start: int, end: int, ends: LineEnds
+) -> Iterator[bytes]:
+    """Yield the lines from ``start`` to ``end`` in growing blocks, the last block first.
+
+    Args:
+        read: returns the bytes between two positions.
+    """
+    size = BACKWARDS_BYTES_MIN
+    while end > start:
+        position = max(start, end - size)
+        data = read(position, end)
+        block = data[ends.first(data) :] if position > start else data
+        if block:
+            yield block
+            end -= len(block)
+        if size < BACKWARDS_BYTES_MAX or not block:
+            size *= 4
+
+
 def is_safe(format: TextFormat) -> bool:
     """Whether the line end is never a part of another character."""
     ends = line_ends(format)
@@ -226,6 +257,12 @@ class Undecodable(NamedTuple):
     reason: str
 
 
+def readable(line: str | Undecodable, encoding: str) -> str:
+    """Return the text of a line, with replacements for bytes that cannot be decoded."""
+    data = line.data if isinstance(line, Undecodable) else line
+    return data.decode(encoding, "replace") if isinstance(data, bytes) else data
+
+
 class Lines:
     """The lines of one text, starting at some place in it.
 
@@ -234,6 +271,7 @@ class Lines:
         start: the position in the (unpacked) text of the first byte to read.
         packed: whether the text was unpacked, for messages.
         keep_bad: return :class:`Undecodable` for lines that cannot be decoded, instead of raising.
+        is_sample: whether a job reads these lines again, and warns of their problems then.
 
     Attributes:
         is_plain: whether it is UTF-8 with ``\\n`` as the only line end.
@@ -250,11 +288,13 @@ class Lines:
         *,
         packed: bool = False,
         keep_bad: bool = False,
+        is_sample: bool = False,
     ) -> None:
         self.ends = line_ends(format)
         self.path = path
         self.format = format
         self.keep_bad = keep_bad
+        self.is_sample = is_sample
         self._offset = start
         self._packed = packed
         by_feeds = format.line_end == "\n"
@@ -493,15 +533,18 @@ class RecordKind:
     # ------------------------------------ moving cuts if records do not end with each line
 
     def sign(self, format: TextFormat) -> LineEnds | None:
-        """The text to count before a cut, for :meth:`skip`."""
+        """The character without which :meth:`skip` needs no text before a cut."""
         return None
 
-    def skip(self, lines: Iterator[bytes], format: TextFormat, before: int) -> tuple[int, int]:
+    def skip(
+        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
+    ) -> tuple[int, int]:
         """The number of bytes and lines up to the next record.
 
         Args:
             lines: the lines after the cut.
-            before: how often the text of :meth:`sign` occurs before the cut.
+            before: the lines between an earlier record's beginning and the cut, as
+                :func:`lines_backwards` yields them; none if :meth:`sign` is not in them.
         """
         return 0, 0
 

@@ -17,12 +17,14 @@ from test_text_as_it_is import blocks, records_of, shrink
 
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
-from map_reduce.errors import ClusterError, ConfigError, InputError, InputUnreadableError
+from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
 from map_reduce.inputs import csv_rows
 from map_reduce.inputs.rows import Undecodable, kind_of
 from map_reduce.job import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.workers.reading import Unread, batches_of, name_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 
 
 def records(files: Files, folder: Path) -> list[tuple[int, Any]]:
@@ -109,7 +111,7 @@ def test_a_field_without_an_end_is_not_followed_through_all_of_a_file(
 ) -> None:
     monkeypatch.setattr(csv_rows, "ROW_LINES_MAX", 5)
     lines = iter([b"a\n"] * 100)
-    size_bytes, _ = csv_rows.CsvRows(Rows("csv")).skip(lines, TextFormat(), 1)
+    size_bytes, _ = csv_rows.CsvRows(Rows("csv")).skip(lines, TextFormat(), [b'"\n'])
     assert size_bytes > 200
     assert len([*lines]) == 94
 
@@ -184,7 +186,7 @@ def test_tables_as_people_save_them(
         ('[{"a": 1}]\n', r"is not CSV but JSON: .* Pass JsonArray"),
         ("<table><tr><td>a</td></tr></table>", r"is not CSV but a web page: .* Save it as CSV"),
         ("<!DOCTYPE html><title>Log in</title>", r"is not CSV but a web page: .* login page"),
-        ("a;b,c\n1;2\n", "separated by ',' or ';'"),
+        ("a;b,c\n1;2,3\n", "separated by ',' or ';'"),
         ('a,b\n1,"2\n3,4\n', r"line 1 of .* a quoted field without an end"),
         ("a,b\n1,2\n1,2,3\n", "line 2 of .* a different number of columns than the 2"),
     ],
@@ -197,21 +199,6 @@ def test_an_ambiguous_csv_file_is_refused_with_the_reason(
     path.write_text(text)
     with pytest.raises(InputUnreadableError, match=says):
         records(Csv(path), tmp_path)
-
-
-def test_quotes_that_mislead_end_in_an_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One in a field that is not quoted, and a cut that therefore falls into a quoted one."""
-    path = tmp_path / "a.csv"
-    path.write_text('a,b\n5" pipe,x\n' + 'y,"one\ntwo\nthree"\n' * 9)
-    assert len(records(Csv(path), tmp_path)) == 10
-    shrink(monkeypatch, 30, 30)
-    with pytest.raises(InputError, match=r"without an end|different number of columns"):
-        records(Csv(path), tmp_path)
-    splits = file_plan(read_input(Csv(path)), 2).splits  # type: ignore[arg-type]
-    with pytest.raises(InputError, match="without an end"):  # or other parts would give other rows
-        list(records_of(((split, None) for split in splits), keep_bad=True))
 
 
 VALUES = st.recursive(

@@ -1,0 +1,153 @@
+"""Finds the quoted fields of CSV without parsing its rows.
+
+For Python's ``csv`` module, a run of neighbouring quotes has one of three effects:
+
+=============================================  ===================================================
+an even number of quotes                       none
+an odd number at the beginning of a field      opens a quoted field, or closes the open one
+an odd number elsewhere, as in ``32"``         closes the open field; if there is none, it is text
+=============================================  ===================================================
+
+After a run of the last kind no field is open, whatever came before. So the text before a cut is
+searched backwards, only as far as the nearest such run. In most files that is in the previous line.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+from map_reduce.inputs.rows import PieceAt, decode_leniently, line_ends, lines_backwards, quotes
+from map_reduce.messages.work import TextFormat
+
+SHORT_ROWS_MIN = 5
+"""Lines with too few cells are weak evidence of rows, so a cell needs at least this many."""
+
+
+class QuotedFields:
+    """The quoted fields of a text whose separator is known."""
+
+    def __init__(self, format: TextFormat) -> None:
+        self._format = format
+        self._ends = line_ends(format)
+        self._quote = quotes(format).mark
+        separator = format.rows.separator or ","
+        spaces = " *" if len(separator) > 1 else ""
+        line_start = rf"\ufeff*(?:{re.escape(format.line_end)}|\Z)"
+        # The pattern is for reversed text, so it looks ahead at the characters before a quote.
+        pattern = f'"(?!{spaces}(?:{re.escape(separator[0])}|{line_start}))'
+        self._find_inner_quote = re.compile(pattern).search
+
+    def is_open_after(self, blocks: Iterable[bytes], was_open: bool = False) -> bool:
+        """Return whether a quoted field is open at the end of a text.
+
+        Args:
+            blocks: the text in blocks of whole lines, the last one first.
+            was_open: whether a field is open at the beginning of the text.
+        """
+        texts = (decode_leniently(data, self._format) for data in blocks if self._quote in data)
+        return self.is_open_after_text(texts, was_open)
+
+    def is_open_after_text(self, blocks: Iterable[str], was_open: bool = False) -> bool:
+        """Do the same as :meth:`is_open_after` for decoded text."""
+        switches = 0
+        for text in blocks:
+            # Of each odd run this leaves the first quote, and of each even run none.
+            backwards = text[::-1].replace('""', "\0")
+            if inner := self._find_inner_quote(backwards):
+                return (switches + backwards.count('"', 0, inner.start())) % 2 == 1
+            switches += backwards.count('"')
+        return (switches + was_open) % 2 == 1
+
+    def last_row_end(self, data: bytes, was_open: bool) -> tuple[int, bool]:
+        """Return the end of the last complete row in ``data``, or 0 if there is none, and whether
+        a field is open after its last complete line."""
+
+        def blocks_before(end: int) -> Iterator[bytes]:
+            return lines_backwards(lambda start, stop: data[start:stop], 0, end, self._ends)
+
+        end = self._ends.last(data)
+        if not self.is_open_after(blocks_before(end), was_open):
+            return end, False
+        for block in blocks_before(end):
+            end -= len(block)
+            is_open = self.is_open_after(blocks_before(end), was_open)
+            position, row_end = end, 0 if is_open else end
+            for line in self._ends.lines(block):
+                position += len(line)
+                is_open = self.is_open_after([line], is_open)
+                if not is_open:
+                    row_end = position
+            if row_end:
+                return row_end, True
+        return 0, True
+
+
+def with_doubled_quotes(
+    pieces: Iterable[PieceAt], format: TextFormat, separators: Iterable[str]
+) -> Iterator[PieceAt]:
+    """Yield the same whole lines as the csv module reads them: with ``""`` for an escaped quote.
+
+    Only quoted fields are changed; in others, Spark writes backslashes as they are.
+    """
+    escape = re.escape(format.rows.escape)
+    starts = ["(?<![^\r\n])(?:\xef\xbb\xbf)*"]
+    for separator in separators:
+        sign = separator[0].encode(format.encoding, "replace").decode("latin-1")
+        starts.append(f"(?<={re.escape(sign)})" + " *" * (len(separator) > 1))
+    plain = f'[^"{escape}]*'
+    pattern = f'((?:{"|".join(starts)})")({plain}(?:(?:""|{escape}.?){plain})*)("?)'
+    field = re.compile(pattern.encode("latin-1"), re.DOTALL)
+    escaped = re.compile(f'{escape}(["{escape}])'.encode())
+    is_open = False
+
+    def unescape(found: re.Match[bytes]) -> bytes:
+        return b'""' if found[1] == b'"' else found[1]
+
+    def convert(found: re.Match[bytes]) -> bytes:
+        nonlocal is_open
+        is_open = not found[3]
+        return found[1] + escaped.sub(unescape, found[2]) + found[3]
+
+    for data, bytes_in in pieces:
+        opening = b'"' if is_open else b""
+        yield field.sub(convert, opening + data)[len(opening) :], bytes_in
+
+
+def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
+    """Return whether a cell of this row seems to consist of the rows between two stray quotes.
+
+    It does if most of its lines would be rows of the table with quotes as text. A correctly quoted
+    cell can look the same, so the answer is only a suspicion.
+
+    Args:
+        columns: the number of columns of the table; 0 if that is unknown.
+    """
+    sign = separator[0]
+    for index, cell in enumerate(row):
+        if "\n" not in cell:
+            continue
+        if columns == 1:  # every line is a complete row, so only an inch mark is a hint
+            return cell[-1].isdigit()
+        if not has_separators(cell, separator):
+            continue
+        first, *middle, last = cell.split("\n")
+        outer = [index + first.count(sign) + 1, last.count(sign) + len(row) - index]
+        widths = Counter(outer + [line.count(sign) + 1 for line in middle if line])
+        for width in (columns or widths.most_common(1)[0][0], len(row)):
+            fitting = sum(lines for cells, lines in widths.items() if 1 < cells <= width)
+            if max(outer) <= width and (
+                widths[width] >= max(2, widths.total() / 2)
+                or fitting >= max(SHORT_ROWS_MIN, widths.total() * 0.9)
+            ):
+                return True
+    return False
+
+
+def has_separators(text: str, separator: str) -> bool:
+    """Return whether the text has separators. A comma or semicolon before a space or a line end, as
+    in an address, is taken for punctuation."""
+    if separator not in (",", ";"):
+        return separator[0] in text
+    return text.count(separator) > text.count(f"{separator} ") + text.count(f"{separator}\n")

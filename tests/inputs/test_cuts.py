@@ -1,0 +1,151 @@
+"""The size of a text, its compression and its cuts never change its records."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import random
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_text_as_it_is import blocks, records_of, shrink
+
+from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
+from map_reduce.client.inputs import read_input
+from map_reduce.client.text import file_blocks, file_plan
+from map_reduce.inputs import csv_rows, rows
+from map_reduce.inputs.files import OpenFile
+from map_reduce.inputs.rows import Undecodable
+
+pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
+
+
+def read_splits(splits: Any, **how: Any) -> list[tuple[int, Any]]:
+    """Bad records have only their text, since the advice depends on the rows before them."""
+    return [
+        (number, Undecodable(value.data, "") if type(value) is Undecodable else value)
+        for number, value in records_of(splits, **how)
+    ]
+
+
+def read(files: Files, **how: Any) -> list[tuple[int, Any]]:
+    plan = file_plan(read_input(files), 3)
+    return read_splits(((split, None) for split in plan.splits), **how)
+
+
+def check_cuts(
+    draw: random.Random, path: Path, data: bytes, files: Files, expected: Any, **how: Any
+) -> None:
+    """Read the file whole and in tiny splits and blocks, plain and compressed."""
+    for content in (data, gzip.compress(data)):
+        path.write_bytes(content)
+        assert read(files, **how) == expected, data
+        with pytest.MonkeyPatch.context() as patch:
+            shrink(patch, draw.randint(4, 60), draw.randint(1, 50))
+            patch.setattr(rows, "BACKWARDS_BYTES_MIN", draw.choice([4, 16, 64]))
+            patch.setattr(csv_rows, "LINES_AT_ONCE", draw.randint(1, 9))
+            assert read(files, **how) == expected, data
+            assert read_splits(blocks(read_input(files), path.parent), **how) == expected, data
+
+
+def hostile_cell(draw: random.Random, separator: str) -> str:
+    if draw.random() < 0.5:
+        return draw.choice(["", "a", '32"', 'a""', 'a "b" c', 'x"""', ' "a', "ポ", 'ポ"'])
+    parts = draw.choices(["a", '""', "\n", "\n", separator, " ", "ポ"], k=draw.randint(0, 5))
+    return f'"{"".join(parts)}"'
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_rows_are_those_of_the_csv_module(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    separator = draw.choice([",", ";", "\t", "|", ", "])
+    encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp932"])  # there, ポ ends with "|"
+    table = [[hostile_cell(draw, separator) for _ in range(3)] for _ in range(25)]
+    if separator == ", ":  # the quote after the space would open a field
+        table = [[cell.replace(' "a', 'b "a', cell[:1] == " ") for cell in row] for row in table]
+    text = "".join(separator.join(row) + "\n" for row in [["x", "y", "z"], *table])
+    reader = csv.reader(
+        io.StringIO(text), delimiter=separator[0], skipinitialspace=separator == ", "
+    )
+    ends = [(reader.line_num, row) for row in reader]
+    expected = [
+        (start, dict(zip("xyz", row, strict=True)))
+        for (start, _), (_, row) in pairwise(ends)
+        if any(row)
+    ]
+    data = text.replace("\n", draw.choice(["\n", "\r\n"])).encode(encoding)
+    path = tmp_path / "a.csv"
+    check_cuts(draw, path, data, Csv(path, encoding=encoding), expected)
+
+
+@pytest.mark.parametrize("seed", range(70))
+def test_bad_rows_are_the_same_wherever_the_cuts_are(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    pieces = [b"a", b'"', b'"', b",", b",", b"\n", b"\n", b"\r", b"\xff", b" ", b"\xef\xbb\xbf"]
+    data = b"x,y\n" + b"".join(draw.choices(pieces, k=150)) + b'\nend"\n1,2\n'
+    path = tmp_path / "a.csv"
+    path.write_bytes(data)
+    files = Csv(path, separator=",")
+    expected = read(files, keep_bad=True)
+    assert expected[-1][1] == {"x": "1", "y": "2"}
+    assert any(type(row) is Undecodable for _, row in expected)
+    check_cuts(draw, path, data, files, expected, keep_bad=True)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_other_records(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    path = tmp_path / "a"
+    pieces = ["a", "é", "\n", "\n", "\r\n", "\r", "\n>", "\n//\n", "|", "\u2028", "\ufeff"]
+    encoding = draw.choice(["utf-8", "utf-16"])
+    text = "a\n" + "".join(draw.choices(pieces, k=120)) + "z"
+    data = text.encode(encoding)
+    lines = list(enumerate(text.replace("\r\n", "\n").split("\n")))
+    check_cuts(draw, path, data, Files(path), lines)
+    for how in ({"begin": ">"}, {"separator": "\n\n"}, {"separator": "\n//\n"}, {"separator": "|"}):
+        path.write_bytes(data)
+        check_cuts(draw, path, data, TextRecords(path, **how), read(TextRecords(path, **how)))
+    texts = ['"],["', "1e400", "-0.0", str(2**70), str(-(2**63) - 1), "1.10e2", '{"a":1,"a":[2]}']
+    values = draw.choices([*texts, '"\\ud83d"', '"\u2028"', "[{}]"], k=40)
+    expected = list(enumerate(map(json.loads, values)))
+    check_cuts(draw, path, "\n".join(values).encode(encoding), JsonLines(path), expected)
+    array = "[" + draw.choice([",", " ,\n"]).join(values) + "]"
+    check_cuts(draw, path, array.encode(encoding), JsonArray(path), expected)
+
+
+def test_ignored_bytes_do_not_move_the_cuts_of_records(tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    files = TextRecords(path, begin="[^ ]", errors="ignore")
+    expected = [(2 * number, "a\n b") for number in range(30)]
+    check_cuts(random.Random(0), path, b"a\n\xff b\n" * 30, files, expected)
+
+
+def test_a_sample_ends_with_a_whole_row(tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("x,y\n" + '1,"a\nb"\n' * 5)
+    [block] = file_blocks(read_input(Csv(path)), 1)
+    for size_bytes in range(1, 30):
+        assert block.records(size_bytes)[-1][1] == {"x": "1", "y": "a\nb"}
+
+
+@pytest.mark.parametrize("row", ["1,radio\n", '1,"Main Street\nRome"\n', '"1",""\n'])
+def test_cutting_reads_an_ordinary_file_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str
+) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("x,y\n" + row * (4_000_000 // len(row)))
+    shrink(monkeypatch, 500_000, 4096)
+    sizes: list[int] = []
+    read_at = OpenFile.read_at
+
+    def counted(file: OpenFile, offset: int, size: int) -> bytes:
+        sizes.append(size)
+        return read_at(file, offset, size)
+
+    monkeypatch.setattr(OpenFile, "read_at", counted)
+    assert len(file_plan(read_input(Csv(path)), 2).splits) >= 8
+    assert sum(sizes) < 4_500_000
