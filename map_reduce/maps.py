@@ -20,6 +20,8 @@ notice a wrong separator at once, and ``007`` stays text unless you ask for a nu
 
 from __future__ import annotations
 
+import math
+import operator
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -90,6 +92,7 @@ def fields(
             :meth:`str.split`.
         value: the field to return unchanged instead of 1: for ``distinct``, ``last``, ``collect``.
         number: a field that is a number, to return instead of 1: for ``sum``, ``mean``, ``max``.
+            Text becomes an int or a float; Decimals and fractions keep all their digits.
 
     Raises:
         FunctionError: there can be no such field or separator.
@@ -222,12 +225,51 @@ class Fields(_Made):
     def _number(self, value: Any) -> Any:
         if not self.is_number or isinstance(value, int | float):
             return value
-        for kind in (int, float):
-            try:
-                return kind(value)
-            except (TypeError, ValueError):
-                continue
-        raise ValueError(f"{self!r}: field {self.value!r} is not a number, but {shown(value)}")
+        try:
+            return _parsed(value) if isinstance(value, str | bytes | bytearray) else _exact(value)
+        except (TypeError, ValueError):
+            raise ValueError(
+                f"{self!r}: field {self.value!r} is not a number, but {shown(value)}"
+            ) from None
+
+
+def _parsed(text: str | bytes | bytearray) -> int | float:
+    """Return the number in a text. Raises ValueError if there is none, or it is too large."""
+    try:
+        return int(text)
+    except ValueError:
+        number = float(text)
+    if math.isinf(number) and any(letter.isdigit() for letter in ascii(text.strip())):
+        raise ValueError("the number is too large for a float")
+    return number
+
+
+def _exact(value: Any) -> Any:
+    """Return a number of any type as an int or a float if that is exact, and otherwise unchanged.
+
+    Decimals with decimal places and fractions keep their type, so that their sums are exact too.
+
+    Raises:
+        TypeError, ValueError: the value is not a real number.
+    """
+    from decimal import Decimal  # both late: most numbers are text, ints or floats
+    from numbers import Rational, Real
+
+    if isinstance(value, Decimal):
+        return int(value) if value.as_tuple().exponent == 0 else value
+    numpy_kind = getattr(getattr(value, "dtype", None), "kind", None)
+    if numpy_kind in ("c", "m", "M"):
+        raise TypeError("complex numbers and times are not real numbers")
+    if numpy_kind == "b" or not hasattr(value, "__float__"):
+        return int(value)
+    try:
+        return operator.index(value)
+    except TypeError:
+        if isinstance(value, Rational):
+            return value
+    number = float(value)
+    is_rounded = isinstance(value, Real) and value != number and not math.isnan(number)
+    return value if is_rounded else number
 
 
 def _no_text(name: str, given: Any) -> TypeError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any
@@ -193,6 +194,22 @@ def _is_narrow(value: Any) -> bool:
     return type(value).__module__ == "numpy" and type(value).__name__ in ("float16", "float32")
 
 
+def _enough_digits(total: _Total) -> AbstractContextManager[object]:
+    """Return a context in which Decimals are added exactly, if one of them has more digits than the
+    current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
+    import decimal  # late: few jobs need it
+
+    numbers = [one for one in total.others if isinstance(one, decimal.Decimal) and one.is_finite()]
+    context = decimal.getcontext().copy()
+    if all(len(number.as_tuple().digits) <= context.prec for number in numbers):
+        return nullcontext()
+    numbers.append(decimal.Decimal(int(total.exact)))
+    highest = max(number.adjusted() for number in numbers)
+    lowest = min(int(number.as_tuple().exponent) for number in numbers)
+    context.prec = highest - lowest + 1 + len(str(len(numbers)))
+    return decimal.localcontext(context)
+
+
 def _expansion(floats: Sequence[float]) -> tuple[int | Fraction, tuple[float, ...]]:
     """An exact number and some floats that together are the exact sum of ``floats``.
 
@@ -246,7 +263,10 @@ class _Adding(Reducer):
         for value in total.others:
             if value is None or isinstance(value, _NOT_ADDED):
                 raise self.wrong(key, value, _ADVICE)
-        return self._result(key, total)
+        if not total.others:
+            return self._result(key, total)
+        with _enough_digits(total):
+            return self._result(key, total)
 
     def _result(self, key: Any, total: _Total) -> Any:
         raise NotImplementedError
@@ -273,7 +293,8 @@ class _Sum(_Adding):
     Ints are added exactly, also those of numpy. If there are floats, the result is the float
     nearest to the exact sum (``math.fsum``): NaN if any value is NaN, and infinite if it is out of
     range. Other values that can be added (decimals, fractions, timedeltas, arrays) are added with
-    ``+``, in the order of the sequential run, and are not combined.
+    ``+``, in the order of the sequential run, and are not combined. Decimals that are longer than
+    the precision of the decimal context are added with as many digits as they need.
 
     Raises:
         TypeError: a value is None, a text or a collection, or cannot be added to the others.
