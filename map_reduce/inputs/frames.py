@@ -2,20 +2,25 @@
 
 Frames of pandas, Polars and pyarrow can all export their contents in Arrow's form. The client reads
 them from there and sends them by columns. Workers turn them into dicts, many at a time, and need
-none of these libraries.
+these libraries only for values that have no type in Python itself, such as periods.
+
+A pandas column of Python objects does not go through Arrow, which would force them into one type.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sized
+from datetime import date
 from itertools import repeat
 from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
 
 ROWS_AT_ONCE = 1 << 12
+
+_UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
+"""The results of pandas' ``infer_dtype`` for objects that Arrow stores unchanged."""
 
 
 def is_frame(data: object) -> bool:
@@ -35,106 +40,250 @@ def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
 
 
+class RowsWithBadRecords(list[Any]):
+    """Rows of a frame, of which some are :class:`~map_reduce.inputs.rows.Undecodable`."""
+
+    def error(self) -> InputUnreadableError:
+        """The error for a job that does not skip bad records."""
+        bad = next(row for row in self if type(row) is not dict)
+        return bad_row_error(bad.data, bad.reason)
+
+
+def bad_row_error(place: str, reason: str) -> InputUnreadableError:
+    """Return the error for a row with a value that Python cannot represent."""
+    return InputUnreadableError(
+        f"{place} (counted from 0) cannot be read: {reason}. Read only other columns, or pass "
+        'Options(on_bad_record="skip:10") to leave out such rows'
+    )
+
+
 class FrameRows(Sequence[Any]):
     """The rows of a frame, made on demand.
 
+    Args:
+        columns: those of the whole frame: arrays of pyarrow, or NumPy arrays of objects.
+        fields: the Arrow field of each column; None for objects.
+        numbers: the numbers of these rows in the frame.
+
     Raises:
         InputTypeError: a column has no type in Arrow, or pyarrow is not installed.
+        InputUnreadableError: a row that is asked for has a value that Python cannot represent.
     """
 
-    def __init__(self, names: list[Any], table: Any) -> None:
+    def __init__(
+        self, names: list[Any], fields: list[Any], columns: list[Any], numbers: range
+    ) -> None:
         self._names = names
-        self._table = table
+        self._fields = fields
+        self._columns = columns
+        self._numbers = numbers
 
     @classmethod
     def of(cls, frame: Any) -> FrameRows:
-        _check_columns(frame)
-        try:
-            from map_reduce.inputs.tables import arrow, plain
+        from map_reduce.inputs.tables import arrow
 
+        try:
             pa = arrow("to map the rows of a data frame")
-            table = pa.table(frame)
         except InputUnreadableError as error:
             raise InputTypeError(f"{error}, or pass {_instead(frame)}") from error
-        except Exception as error:  # of pyarrow, which has several kinds
-            raise InputTypeError(
-                f"the data frame has a column of mixed types: {shortened(str(error))}. Convert the "
-                f"column to one type, or pass {_instead(frame)}"
-            ) from error
-        names = table.column_names
-        if _library(frame) == "pandas":  # its names can be any objects
-            names = [*frame.columns, *names[len(frame.columns) :]]
-            last = table.schema.types[-1:]
-            only_counts = frame.index.nlevels == 1 and all(map(pa.types.is_integer, last))
-            kept = [
-                at for at, name in enumerate(names) if not (only_counts and _is_unnamed_index(name))
-            ]
-            names, table = [_named(names[at], frame) for at in kept], table.select(kept)
-        return cls(names, plain(table))
+        from map_reduce.inputs.arrow_values import simplified
+
+        _check_columns(frame)
+        if _is_pandas(frame):
+            named = _with_index(frame)
+            columns = [_pandas_column(pa, frame, name, column) for name, column in named.items()]
+            fields = [pa.field("", c.type) if hasattr(c, "type") else None for c in columns]
+            return cls([*named], fields, columns, range(len(frame)))
+        table = _arrow_table(pa, frame)
+        for field in table.schema:
+            if "month_day_nano_interval" in str(field.type):
+                raise _unsupported(frame, field.name, "its intervals cannot be pickled")
+        numbers, table = range(table.num_rows), simplified(table)
+        return cls(table.column_names, [*table.schema], table.columns, numbers)
 
     def __len__(self) -> int:
-        return int(self._table.num_rows)
+        return len(self._numbers)
 
     def __getitem__(self, at: Any) -> Any:
         if isinstance(at, slice):
             start, stop, step = at.indices(len(self))
             if step == 1:
-                return FrameRows(self._names, self._table.slice(start, max(0, stop - start)))
+                return FrameRows(self._names, self._fields, self._columns, self._numbers[at])
             return [self[row] for row in range(start, stop, step)]
         at = range(len(self))[at]
-        return self[at : at + 1]._dicts()[0]
+        return next(iter(self[at : at + 1]))
 
     def __iter__(self) -> Iterator[Any]:
         for start in range(0, len(self), ROWS_AT_ONCE):
-            yield from self[start : start + ROWS_AT_ONCE]._dicts()
+            rows = self[start : start + ROWS_AT_ONCE]._rows()
+            if isinstance(rows, RowsWithBadRecords):
+                raise rows.error()
+            yield from rows
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return rows_of, (self._names, self._columns())
+        columns, problems = self._values()
+        if columns and not problems:
+            return rows_of, (self._names, columns)
+        rows = self._rows()
+        return type(rows), ([*rows],)
 
-    def _dicts(self) -> list[dict[Any, Any]]:
-        return rows_of(self._names, self._columns())
+    def followed_by(self, more: Sized) -> FrameRows:
+        """Return these rows together with those that come next in the frame."""
+        numbers = range(self._numbers.start, self._numbers.stop + len(more))
+        return FrameRows(self._names, self._fields, self._columns, numbers)
 
-    def _columns(self) -> list[list[Any]]:
-        return [column.to_pylist() for column in self._table.columns]
+    def sample(self, every: int = 1) -> list[tuple[int, Any]]:
+        """Return rows at this distance with their numbers in the frame, without bad records."""
+        parts = [self] if every == 1 else [self[at : at + 1] for at in range(0, len(self), every)]
+        pairs = (pair for part in parts for pair in zip(part._numbers, part._rows(), strict=True))
+        return [(number, row) for number, row in pairs if type(row) is dict]
+
+    def _rows(self) -> list[Any]:
+        columns, problems = self._values()
+        rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
+        if not problems:
+            return rows
+        from map_reduce.inputs.rows import Undecodable
+
+        marked = RowsWithBadRecords(rows)
+        for at, reason in problems.items():
+            marked[at] = Undecodable(f"row {self._numbers[at]} of the data frame", reason)
+        return marked
+
+    def _values(self) -> tuple[list[list[Any]], dict[int, str]]:
+        """Return the values by columns, and the reasons why rows are bad."""
+        from map_reduce.inputs.arrow_values import column_values
+
+        problems: dict[int, str] = {}
+        rows = slice(self._numbers.start, self._numbers.start + len(self))
+        columns = [
+            [*map(_python_value, column[rows])]
+            if field is None
+            else column_values(name, field, column[rows], problems)
+            for name, field, column in zip(self._names, self._fields, self._columns, strict=True)
+        ]
+        return columns, problems
 
 
 def _check_columns(frame: Any) -> None:
     """Check what would be lost without an error.
 
     Raises:
-        InputTypeError: names occur twice, or columns have values that Arrow writes as their bytes.
+        InputTypeError: names occur twice, or Polars would export the addresses of objects.
     """
     names = frame.schema.names if _library(frame) == "pyarrow" else frame.columns
     if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise InputTypeError(f"the data frame has several columns {twice[0]!r}; rename them")
     for name, kind in zip(names, getattr(frame, "dtypes", ()), strict=False):
-        if re.match(r"Object|period\[", str(kind)):
-            raise InputTypeError(
-                f"column {name!r} of the data frame has values that only Python understands. "
-                f"Convert it to text or numbers, or pass {_instead(frame)}"
-            )
+        if str(kind) == "Object":
+            raise _unsupported(frame, name, "it contains Python objects")
+
+
+def _arrow_table(pa: Any, frame: Any) -> Any:
+    try:
+        return pa.table(frame)
+    except Exception as error:  # of pyarrow or the frame's library, which have several kinds
+        for name in frame.columns if _library(frame) == "polars" else ():
+            try:
+                pa.table(frame[[name]])
+            except pa.ArrowException as of_column:
+                raise _unsupported(frame, name, str(of_column)) from error
+        raise InputTypeError(
+            f"the data frame cannot be converted to Arrow: {shortened(str(error))}. Pass "
+            f"{_instead(frame)}"
+        ) from error
+
+
+def _unsupported(frame: Any, name: Any, reason: str) -> InputTypeError:
+    return InputTypeError(
+        f"column {name!r} of the data frame cannot be sent to workers: {shortened(reason)}. "
+        f"Convert it to text or numbers, or pass {_instead(frame)}"
+    )
 
 
 def _library(frame: object) -> str:
     return type(frame).__module__.partition(".")[0]
 
 
-def _is_unnamed_index(name: object) -> bool:
-    return isinstance(name, str) and name.startswith("__index_level_")
-
-
-def _named(name: Any, frame: Any) -> Any:
-    """The name of a column; an unnamed index gets the one that ``reset_index`` would give it."""
-    if not _is_unnamed_index(name):
-        return name
-    level = re.sub(r"\D", "", name)
-    given = "index" if frame.index.nlevels == 1 else f"level_{level}"
-    return name if given in frame.columns else given
-
-
 def _instead(frame: object) -> str:
     """Say how the frame's own library makes rows."""
-    return {
-        "pandas": 'frame.to_dict("records")',
-        "polars": "frame.to_dicts()",
-    }.get(_library(frame), "a list of its rows")
+    if _is_pandas(frame):
+        return 'frame.to_dict("records")'
+    return "frame.to_dicts()" if _library(frame) == "polars" else "a list of its rows"
+
+
+# ---------------------------------------------------------------------- pandas
+
+
+def _is_pandas(frame: object) -> bool:
+    """Whether this is a frame of pandas, or of a subclass."""
+    return any(kind.__module__.partition(".")[0] == "pandas" for kind in type(frame).__mro__)
+
+
+def _with_index(frame: Any) -> dict[Any, Any]:
+    """Return the columns and the levels of the index by name.
+
+    A level without a name of its own gets the one that ``reset_index`` would give it. An index of
+    integers is left out if it has no name, or repeats the column of its name.
+    """
+    import pandas
+
+    columns = dict(frame.items())
+    is_single = frame.index.nlevels == 1
+    for level, name in enumerate(frame.index.names):
+        values = frame.index.get_level_values(level)
+        if name is None or name in columns:
+            is_counter = is_single and pandas.api.types.is_integer_dtype(values)
+            if is_counter and (name is None or values.equals(pandas.Index(columns[name]))):
+                continue
+            name = "index" if is_single else f"level_{level}"
+            if name in columns or name in frame.index.names:
+                name = f"__index_level_{level}__"
+            while name in columns:
+                name += "_"
+        columns[name] = values
+    return columns
+
+
+def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
+    """Return a column as an array of pyarrow, or as a NumPy array if it contains objects."""
+    import pandas
+
+    from map_reduce.inputs.arrow_values import simplified_column
+
+    values = getattr(column.dtype, "categories", column)
+    if values.dtype == object and pandas.api.types.infer_dtype(values) not in _UNIFORM_OBJECTS:
+        return column.to_numpy(object, copy=True)
+    try:
+        return simplified_column(pa.array(column, from_pandas=True))
+    except UnicodeEncodeError:  # half a surrogate pair
+        return column.to_numpy(object, copy=True)
+    except (pa.ArrowException, TypeError, ValueError) as error:
+        raise _unsupported(frame, name, str(error)) from error
+
+
+def _python_value(cell: Any) -> Any:
+    """Return an object of a pandas column in Python's own types, as far as that is exact."""
+    kind = type(cell)
+    if kind in (str, int, bool, bytes, date):
+        return cell
+    if kind in (list, tuple):
+        return kind(map(_python_value, cell))
+    if kind is dict:
+        return {key: _python_value(value) for key, value in cell.items()}
+    import numpy
+    import pandas
+
+    if kind is numpy.ndarray:
+        if cell.dtype.kind in "biu" or (cell.dtype.kind == "f" and not numpy.isnan(cell).any()):
+            return cell.tolist()
+        return [*map(_python_value, cell)] if cell.ndim else _python_value(cell[()])
+    if pandas.api.types.is_scalar(cell) and pandas.isna(cell):
+        return None
+    if kind is pandas.Timestamp or kind is numpy.datetime64:
+        time = pandas.Timestamp(cell)
+        return time if time.nanosecond or not 1 <= time.year <= 9999 else time.to_pydatetime()
+    if kind is pandas.Timedelta or kind is numpy.timedelta64:
+        span = pandas.Timedelta(cell)
+        return span if span.nanoseconds else span.to_pytimedelta()
+    return cell.item() if isinstance(cell, numpy.generic) else cell

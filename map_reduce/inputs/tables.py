@@ -26,6 +26,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import accumulate, pairwise
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -33,7 +34,8 @@ from urllib.parse import unquote
 
 from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceError
 from map_reduce.inputs.files import packing_of
-from map_reduce.inputs.rows import FoundRecords, Lines, PieceAt, RecordKind
+from map_reduce.inputs.frames import bad_row_error, rows_of
+from map_reduce.inputs.rows import FoundRecords, Lines, PieceAt, RecordKind, Undecodable
 from map_reduce.messages.work import FileText
 
 if TYPE_CHECKING:
@@ -79,6 +81,8 @@ class TableRows(RecordKind):
     def pieces(self, file: OpenFile, split: FileText, piece_bytes: int) -> Iterator[PieceAt]:
         """Yield the rows of a split as frames of about ``piece_bytes`` or more."""
         table = _opened(file, split, self.rows.columns)
+        from map_reduce.inputs.arrow_values import simplified  # needs pyarrow, which is there now
+
         of_folders = columns_of_folders(
             split.path, self.rows.columns or None, table.names, self.rows.texts
         )
@@ -87,14 +91,18 @@ class TableRows(RecordKind):
         else:
             rows_max = ROWS_MAX
         held: list[Any] = []
-        held_bytes = place = 0
+        held_bytes = held_place = place = 0
         with _named_damage(split.path):
             for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
                 for name, value in of_folders.items():
                     column = arrow().repeat(value, batch.num_rows)
                     batch = batch.append_column(name, column)
-                held.append(batch if self.batches else plain(batch))
-                held_bytes += _bytes_of(batch)
+                rows = batch if self.batches else simplified(batch)
+                if held and rows.schema != held[0].schema:  # units of time depend on the values
+                    yield _frame(held), held_place - split.start
+                    held, held_bytes = [], 0
+                held.append(rows)
+                held_bytes, held_place = held_bytes + _bytes_of(batch), place
                 if held_bytes >= piece_bytes:
                     yield _frame(held), place - split.start
                     held, held_bytes = [], 0
@@ -123,7 +131,7 @@ class TableRows(RecordKind):
                     yield [number], [batch], bytes_in
                 else:
                     for start in range(0, batch.num_rows, ROWS_MAX):
-                        rows = batch.slice(start, ROWS_MAX).to_pylist()
+                        rows = _dicts(lines, batch.slice(start, ROWS_MAX), number + start)
                         yield range(number + start, number + start + len(rows)), rows, bytes_in
                 number += batch.num_rows
 
@@ -140,6 +148,24 @@ class TableBatches(TableRows):
     """Many rows at a time, as record batches of pyarrow."""
 
     batches = True
+
+
+def _dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
+    """Return the rows of a batch; :class:`Undecodable` for bad ones, if ``lines`` keep those."""
+    from map_reduce.inputs.arrow_values import column_values
+
+    problems: dict[int, str] = {}
+    columns = [
+        column_values(field.name, field, column, problems)
+        for field, column in zip(batch.schema, batch.columns, strict=True)
+    ]
+    rows: list[Any] = rows_of(batch.schema.names, columns)
+    for at, reason in sorted(problems.items()):
+        if not lines.keep_bad:
+            raise bad_row_error(f"row {first_row + at} of {lines.path}", reason)
+        others = {name: value for name, value in rows[at].items() if value is not None}
+        rows[at] = Undecodable(repr(others), reason)
+    return rows
 
 
 # ---------------------------------------------------------------------- frames
@@ -184,39 +210,7 @@ def arrow(for_what: str = "to read Parquet and Arrow files") -> ModuleType:
     return found
 
 
-# ---------------------------------------------------------------------- types of values
-
-
-def plain(rows: Any) -> Any:
-    """Convert a record batch or table to types with only one form in Python. Times in nanoseconds
-    would be pandas objects if pandas is installed, and an error otherwise."""
-    pa = arrow()
-    fields = [field.with_type(_plain_type(pa, field.type)) for field in rows.schema]
-    columns = [
-        column if column.type == field.type else column.cast(field.type, safe=False)
-        for column, field in zip(rows.columns, fields, strict=True)
-    ]
-    return type(rows).from_arrays(columns, schema=pa.schema(fields))
-
-
-def _plain_type(pa: Any, kind: Any) -> Any:
-    types = pa.types
-    if types.is_dictionary(kind):
-        value = _plain_type(pa, kind.value_type)
-        is_view = types.is_string_view(value) or types.is_binary_view(value)
-        return kind if is_view else value  # these cannot be cast yet
-    if types.is_timestamp(kind) and kind.unit == "ns":
-        return pa.timestamp("us", kind.tz)
-    if types.is_duration(kind) and kind.unit == "ns":
-        return pa.duration("us")
-    if types.is_time64(kind):
-        return pa.time64("us")
-    if types.is_list(kind):
-        return pa.list_(kind.value_field.with_type(_plain_type(pa, kind.value_type)))
-    if types.is_struct(kind):
-        fields = [kind.field(at) for at in range(kind.num_fields)]
-        return pa.struct([field.with_type(_plain_type(pa, field.type)) for field in fields])
-    return kind
+# ---------------------------------------------------------------------- folders
 
 
 _OF_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
@@ -336,6 +330,7 @@ class _Table:
     """
 
     names: list[str]
+    _index: tuple[str, range] | None = None
 
     def __init__(self, file_size: int, sizes: list[int]) -> None:
         sizes = [max(1, size) for size in sizes]
@@ -348,6 +343,36 @@ class _Table:
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         """Yield the record batches of a group."""
         raise NotImplementedError
+
+    def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
+        """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
+
+        As in pandas, it is ignored if the file has another number of rows: then the metadata was
+        copied from a larger table.
+        """
+        try:
+            described = schema.pandas_metadata or {}
+        except ValueError:  # it is not JSON, but the columns themselves can be read
+            return
+        for index in described.get("index_columns", ()):
+            if not isinstance(index, dict) or index.get("name") is None:
+                continue
+            name, values = str(index["name"]), range(index["start"], index["stop"], index["step"])
+            if name in self.names or (columns and name not in columns):
+                continue
+            if len(values) == sum(map(self.rows, range(len(self.places) - 1))):
+                self.names, self._index = [*self.names, name], (name, values)
+
+    def _indexed(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches of a group, with the column of :meth:`add_range_index`."""
+        if self._index is None:
+            yield from batches
+            return
+        pa, (name, values) = arrow(), self._index
+        row = sum(map(self.rows, range(group)))
+        for batch in batches:
+            yield batch.append_column(name, pa.array(values[row : row + len(batch)], pa.int64()))
+            row += len(batch)
 
     def parts(self, pieces: int, group_parts: int) -> list[tuple[int, int]]:
         """About ``pieces`` even parts, each as (place, number of the first row)."""
@@ -383,7 +408,7 @@ class _Table:
             to_row = self._row(group, end) if end < after else rows
             if from_row >= to_row:
                 continue
-            for batch in self.read(group, piece_bytes, rows_max):
+            for batch in self._indexed(group, self.read(group, piece_bytes, rows_max)):
                 skipped = max(0, from_row - row)
                 some = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
@@ -402,7 +427,8 @@ class _ParquetTable(_Table):
         from pyarrow import parquet
 
         buffer_bytes = FAR_BUFFER_BYTES if far else BUFFER_BYTES
-        self._file = parquet.ParquetFile(source, buffer_size=buffer_bytes, pre_buffer=False)
+        opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
+        self._file = opened()
         self._columns = list(columns) or None
         self.names = self._file.schema_arrow.names
         metadata = self._file.metadata
@@ -412,18 +438,29 @@ class _ParquetTable(_Table):
             for group in self._groups
         ]
         super().__init__(file_size, sizes)
+        self._int96: list[str] = []
+        if any(column.physical_type == "INT96" for column in self._file.schema):
+            self._coarse = opened(metadata=metadata, coerce_int96_timestamp_unit="us")
+            from map_reduce.inputs.int96 import doubtful_columns
+
+            doubtful = doubtful_columns(self._file, self._coarse)
+            self._int96 = [name for name in doubtful if not columns or name in columns]
+        self.add_range_index(self._file.schema_arrow, columns)
 
     def rows(self, group: int) -> int:
         return int(self._groups[group].num_rows)
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.rows(group) + 1
-        return self._file.iter_batches(  # type: ignore[no-any-return]
-            batch_size=max(1, min(rows_max, piece_bytes // row_bytes)),
-            row_groups=[group],
-            columns=self._columns,
-            use_threads=False,
-        )
+        rows = max(1, min(rows_max, piece_bytes // row_bytes))
+        options = {"batch_size": rows, "row_groups": [group], "use_threads": False}
+        batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
+        if not self._int96:
+            return batches
+        from map_reduce.inputs.int96 import is_from_pyarrow, with_right_units
+
+        coarse = self._coarse.iter_batches(columns=self._int96, **options)
+        return with_right_units(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
 
 
 class _ArrowTable(_Table):
@@ -438,6 +475,7 @@ class _ArrowTable(_Table):
         self._file = pa.ipc.open_file(source, options=options)
         self._rows: dict[int, int] = {}
         super().__init__(file_size, [1] * whole.num_record_batches)
+        self.add_range_index(whole.schema, columns)
 
     def rows(self, group: int) -> int:
         if group not in self._rows:

@@ -247,9 +247,9 @@ def test_an_index_without_a_name_is_kept_if_it_says_something() -> None:
     assert list(FrameRows.of(frame)) == [{"n": 1, "level_0": 7, "level_1": "x"}]
 
 
-def test_a_column_of_several_types() -> None:
+def test_a_column_that_arrow_cannot_hold() -> None:
     with pytest.raises(InputTypeError, match=r'pass frame.to_dict\("records"\)'):
-        read_input(pd.DataFrame({"a": [1, "x", object()]}))
+        read_input(pd.DataFrame({"a": [1j]}))
 
 
 @pytest.mark.parametrize(
@@ -257,10 +257,9 @@ def test_a_column_of_several_types() -> None:
     [
         (pd.DataFrame([[1, 2]], columns=["a", "a"]), "several columns 'a'"),
         (pa.table([[1], [2]], ["a", "a"]), "several columns 'a'"),
-        (pd.DataFrame({"a": pd.period_range("2024-01", periods=1, freq="M")}), "column 'a'"),
         (pl.DataFrame({"a": [Path("x")]}), "column 'a'"),
     ],
-    ids=range(4),
+    ids=range(3),
 )
 def test_columns_that_would_lose_something(frame: Any, says: str) -> None:
     with pytest.raises(InputTypeError, match=says):

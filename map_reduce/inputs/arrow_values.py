@@ -1,0 +1,218 @@
+"""Converts columns of Arrow to Python values without changing them.
+
+For most types, pyarrow's ``to_pylist`` is exact. For a few it is not, or its result depends on
+whether pandas was imported: nanoseconds, times of day outside a day, and extension types such as
+the periods of pandas. Columns that contain such types are converted here, value by value.
+
+A value that Python cannot represent, such as a date after the year 9999, makes its row a bad
+record. The other rows are not affected.
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import uuid
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import types
+
+from map_reduce.errors import ConfigError, shortened
+
+Converter = Callable[[Any], Any]
+"""Returns the Python value of a scalar of pyarrow."""
+
+_VALUE_ERRORS = (ValueError, OverflowError, pa.ArrowNotImplementedError)
+_NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+_DAY_NS = 24 * 60 * 60 * 10**9
+
+
+def column_values(name: Any, field: Any, column: Any, problems: dict[int, str]) -> list[Any]:
+    """Return the values of a column.
+
+    Args:
+        problems: gets the reason for each row whose value Python cannot represent. Such a value is
+            None in the result.
+
+    Raises:
+        ConfigError: this machine lacks pandas or a time zone that the values need.
+    """
+    convert = _converter(field)
+    try:
+        try:
+            return column.to_pylist() if convert is None else [*map(convert, column)]
+        except _VALUE_ERRORS:
+            return [*_one_by_one(name, column, convert or _as_py, problems)]
+    except ImportError as error:
+        raise ConfigError(
+            f"column {name!r} has values that need a package that is missing ({error}). Periods, "
+            "intervals and nanoseconds need pandas: install it on every node, or read only other "
+            "columns"
+        ) from error
+    except KeyError as error:  # of zoneinfo or pytz
+        raise ConfigError(
+            f"column {name!r} has a time zone that is unknown here ({error}). Install or update "
+            "tzdata on every node, or read only other columns"
+        ) from error
+
+
+def _one_by_one(
+    name: Any, column: Any, convert: Converter, problems: dict[int, str]
+) -> Iterator[Any]:
+    for row, scalar in enumerate(column):
+        try:
+            yield convert(scalar)
+        except _VALUE_ERRORS as error:
+            problems.setdefault(
+                row,
+                f"column {name!r} has a value of type {shortened(str(column.type))} that Python "
+                f"cannot represent ({shortened(str(error))})",
+            )
+            yield None
+
+
+def simplified(rows: Any) -> Any:
+    """Return a record batch or table with the same values, in types that convert faster.
+
+    Dictionaries are decoded, and nanoseconds become microseconds in columns where this is exact.
+    """
+    fields, columns = [], []
+    for field, column in zip(rows.schema, rows.columns, strict=True):
+        columns.append(simplified_column(column))
+        fields.append(field.with_type(columns[-1].type))
+    return type(rows).from_arrays(columns, schema=pa.schema(fields))
+
+
+def simplified_column(column: Any) -> Any:
+    """Do what :func:`simplified` does, for one column."""
+    kind = _simple_type(column.type)
+    try:
+        return column if kind == column.type else column.cast(kind)
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
+        return column  # digits would be lost, or pyarrow has no such cast
+
+
+def _simple_type(kind: Any) -> Any:
+    if types.is_dictionary(kind):
+        return _simple_type(kind.value_type)
+    if types.is_timestamp(kind) and kind.unit == "ns":
+        return pa.timestamp("us", kind.tz)
+    if types.is_duration(kind) and kind.unit == "ns":
+        return pa.duration("us")
+    if types.is_list(kind):
+        return pa.list_(kind.value_field.with_type(_simple_type(kind.value_type)))
+    if types.is_struct(kind):
+        return pa.struct([field.with_type(_simple_type(field.type)) for field in kind])
+    return kind
+
+
+# ---------------------------------------------------------------------- converters
+
+
+def _as_py(scalar: Any) -> Any:
+    return scalar.as_py()
+
+
+def _converter(field: Any) -> Converter | None:
+    """Return the converter for a field, or None if pyarrow's own conversion is exact."""
+    kind, metadata = field.type, field.metadata or {}
+    if isinstance(kind, pa.BaseExtensionType):
+        serialize = getattr(kind, "__arrow_ext_serialize__", bytes)
+        of_storage = _of_extension(kind.extension_name, serialize(), kind.storage_type)
+        return None if of_storage is None else _nullable(lambda scalar: of_storage(scalar.value))
+    if name := metadata.get(b"ARROW:extension:name"):  # this process has not registered the type
+        return _of_extension(name.decode(), metadata.get(b"ARROW:extension:metadata", b""), kind)
+    return _of_type(kind)
+
+
+def _nullable(convert: Converter) -> Converter:
+    return lambda scalar: convert(scalar) if scalar.is_valid else None
+
+
+def _of_extension(name: str, parameters: bytes, storage: Any) -> Converter | None:
+    """Return the converter for the stored values of an extension type."""
+    if types.is_dictionary(storage):
+        of_value = _of_extension(name, parameters, storage.value_type)
+        return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
+    of_storage = _of_type(storage)
+    if name == "pandas.period":
+        return _nullable(partial(_period, json.loads(parameters)["freq"]))
+    if name == "pandas.interval":
+        return _nullable(partial(_interval, json.loads(parameters)["closed"], of_storage or _as_py))
+    if name == "arrow.uuid":
+        return _nullable(lambda scalar: uuid.UUID(bytes=scalar.as_py()))
+    if name == "arrow.bool8":
+        return _nullable(lambda scalar: bool(scalar.as_py()))
+    return of_storage
+
+
+def _of_type(kind: Any) -> Converter | None:
+    if types.is_time(kind):
+        return _nullable(partial(_time, _NANOSECONDS[kind.unit]))
+    if (types.is_timestamp(kind) or types.is_duration(kind)) and kind.unit == "ns":
+        return _nullable(partial(_with_nanoseconds, _simple_type(kind)))
+    if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
+        of_value = _converter(pa.field("", kind.value_type))
+        return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
+    fields = [kind.field(at) for at in range(kind.num_fields)]
+    found = [_converter(field) for field in fields]
+    if not any(found):
+        return None
+    inner = [convert or _as_py for convert in found]
+    if types.is_struct(kind):
+        return _nullable(partial(_struct, [field.name for field in fields], inner))
+    if types.is_union(kind):
+        by_code = dict(zip(kind.type_codes, inner, strict=True))
+        return _nullable(lambda scalar: by_code[scalar.type_code](scalar.value))
+    [of_item] = inner
+    if types.is_map(kind):
+        return _nullable(lambda scalar: [tuple(of_item(pair).values()) for pair in scalar.values])
+    return _nullable(lambda scalar: [*map(of_item, scalar.values)])
+
+
+def _struct(names: list[str], converters: list[Converter], scalar: Any) -> dict[str, Any]:
+    values = {name: converters[at](scalar[at]) for at, name in enumerate(names)}
+    if len(values) < len(names):
+        raise ValueError("several of its fields have the same name")
+    return values
+
+
+def _time(unit_ns: int, scalar: Any) -> datetime.time:
+    nanoseconds = scalar.value * unit_ns
+    if not 0 <= nanoseconds < _DAY_NS:
+        raise ValueError("the time is before 00:00, or 24:00 or later")
+    if nanoseconds % 1000:
+        raise ValueError("the time of day has nanoseconds")
+    return (datetime.datetime.min + datetime.timedelta(microseconds=nanoseconds // 1000)).time()
+
+
+def _with_nanoseconds(in_microseconds: Any, scalar: Any) -> Any:
+    """Return a datetime or timedelta; pandas' subclass of it only if the value needs that."""
+    microseconds, rest = divmod(scalar.value, 1000)
+    if not rest:
+        return pa.scalar(microseconds, in_microseconds).as_py()
+    import pandas
+
+    if types.is_duration(in_microseconds):
+        return pandas.Timedelta(scalar.value, "ns")
+    return scalar.as_py()
+
+
+def _period(frequency: str, scalar: Any) -> Any:
+    import pandas
+
+    return pandas.Period(ordinal=scalar.as_py(), freq=frequency)
+
+
+def _interval(closed: str, of_ends: Converter, scalar: Any) -> Any:
+    import pandas
+
+    ends = [*of_ends(scalar).values()]
+    if isinstance(ends[0], datetime.datetime):
+        ends = [*map(pandas.Timestamp, ends)]
+    elif isinstance(ends[0], datetime.timedelta):
+        ends = [*map(pandas.Timedelta, ends)]
+    return pandas.Interval(*ends, closed=closed)

@@ -1,0 +1,118 @@
+"""Reads the INT96 timestamps that Spark, Hive and Impala write into Parquet files.
+
+These have nanoseconds and any year, but pyarrow reads them into 64 bits. As nanoseconds, the years
+outside 1677 to 2262 overflow without an error; as microseconds, the last digits are lost. So such
+columns are read in both units, and each row gets the unit that fits its values.
+
+Some releases of pyarrow write times before 1970 with a negative time of day. Such a time is right
+as nanoseconds, but 584 years too late as microseconds. It can be recognized: the far dates that
+pyarrow writes are always whole microseconds, and this one is not.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import compute, types
+
+_MICROSECONDS_MAX = (1 << 63) // 1000 - 1
+"""The distance from 1970 up to which nanoseconds fit in 64 bits."""
+
+
+def doubtful_columns(file: Any, coarse: Any) -> list[str]:
+    """Return the names of the columns in which nanoseconds can overflow.
+
+    Args:
+        file: a Parquet file that reads INT96 as nanoseconds.
+        coarse: the same file, as microseconds.
+    """
+    fields = zip(file.schema_arrow, coarse.schema_arrow, strict=True)
+    names = [fine.name for fine, other in fields if fine.type != other.type]
+    stored = (file.metadata.metadata or {}).get(b"ARROW:schema")
+    if stored is None or not is_from_pyarrow(file):
+        return names
+    original = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(stored)))
+    safe = {one.name for one in original if types.is_timestamp(one.type) and one.type.unit == "ns"}
+    return [name for name in names if name not in safe]
+
+
+def is_from_pyarrow(file: Any) -> bool:
+    """Whether pyarrow, or the C++ library behind it, has written this Parquet file."""
+    return (file.metadata.created_by or "").startswith("parquet-cpp")
+
+
+def with_right_units(
+    batches: Iterable[Any], in_microseconds: Iterator[Any], *, from_pyarrow: bool
+) -> Iterator[Any]:
+    """Yield the rows of record batches, with microseconds where nanoseconds have overflowed.
+
+    Args:
+        batches: the rows, with INT96 as nanoseconds.
+        in_microseconds: batches of the same rows, with only the doubtful columns.
+    """
+    for coarse, batch in _side_by_side(in_microseconds, iter(batches)):
+        yield from _repaired(batch, coarse, from_pyarrow)
+
+
+def _side_by_side(some: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield pairs of batches with the same rows, even if the two readers cut them differently."""
+    other = None
+    for batch in some:
+        while batch.num_rows:
+            if other is None or not other.num_rows:
+                other = next(others)
+            rows = min(batch.num_rows, other.num_rows)
+            yield batch.slice(0, rows), other.slice(0, rows)
+            batch, other = batch.slice(rows), other.slice(rows)
+
+
+def _repaired(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
+    fields, columns = [*batch.schema], batch.columns
+    for field, column in zip(coarse.schema, coarse.columns, strict=True):
+        at = batch.schema.get_field_index(field.name)
+        needs = [_needs(*pair, from_pyarrow) for pair in _timestamps(columns[at], column)]
+        if not any(microseconds for microseconds, _ in needs):
+            continue
+        if batch.num_rows > 1 and any(nanoseconds for _, nanoseconds in needs):
+            half = batch.num_rows // 2
+            yield from _repaired(batch.slice(0, half), coarse.slice(0, half), from_pyarrow)
+            yield from _repaired(batch.slice(half), coarse.slice(half), from_pyarrow)
+            return
+        fields[at], columns[at] = field, column
+    yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
+
+
+def _timestamps(fine: Any, coarse: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the INT96 values inside a column, as numbers of nanoseconds and of microseconds."""
+    kind = fine.type
+    if kind == coarse.type:
+        return
+    if types.is_timestamp(kind):
+        yield fine.view(pa.int64()), coarse.view(pa.int64())
+    else:
+        for pair in zip(_children(fine), _children(coarse), strict=True):
+            yield from _timestamps(*pair)
+
+
+def _children(array: Any) -> list[Any]:
+    if isinstance(array.type, pa.BaseExtensionType):
+        return [array.storage]
+    if types.is_struct(array.type):
+        return list(array.flatten())
+    if types.is_map(array.type):  # maps cannot be flattened
+        start, end = array.offsets[0].as_py(), array.offsets[-1].as_py()
+        return [array.values.slice(start, end - start)]
+    return [array.flatten()]
+
+
+def _needs(nanoseconds: Any, microseconds: Any, from_pyarrow: bool) -> tuple[bool, bool]:
+    """Whether some values are right only as microseconds, and whether some only as nanoseconds."""
+    is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))  # both overflow
+    overflows = compute.greater(compute.abs(microseconds), _MICROSECONDS_MAX)
+    if from_pyarrow:
+        overflows = compute.and_(overflows, is_whole)
+    is_fine = compute.invert(compute.or_(overflows, is_whole))
+    return bool(compute.any(overflows).as_py()), bool(compute.any(is_fine).as_py())
