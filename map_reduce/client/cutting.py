@@ -155,7 +155,8 @@ def _with_more(
     """Return the first items with the next ones, ``few`` in all, if they are small."""
     if len(pickle_items(first, 0, keyed)) * few > FEW_BYTES_MAX * len(first):
         return first
-    return [*first, *take(few - len(first))]
+    more = take(few - len(first))
+    return first.followed_by(more) if isinstance(first, FrameRows) else [*first, *more]
 
 
 def _taking(items: ItemInput) -> Callable[[int], Sequence[Any]]:

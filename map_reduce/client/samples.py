@@ -183,7 +183,9 @@ def _of_items(source: ItemInput, share: float, slots: int, items_per_chunk: int)
     taken_bytes = 0
     for first, taken in _stretches(records, starts, size):
         taken_bytes += len(pickle_items(taken, first, source.keyed))  # the size in the job
-        pairs = taken if source.keyed else list(enumerate(taken, first))
+        pairs: Sequence[Any] = taken
+        if not source.keyed:
+            pairs = taken.sample() if isinstance(taken, FrameRows) else [*enumerate(taken, first)]
         pieces.append(InlineItems(pickle_items(pairs, first, True), len(pairs), first, True))
     count = sum(piece.count for piece in pieces)
     total_bytes = round(taken_bytes * total / max(1, count))
@@ -313,8 +315,7 @@ class ItemPicker:
 def picked_rows(rows: FrameRows) -> tuple[InlineItems]:
     """Return some rows of a data frame."""
     every = -(-len(rows) // RECORDS_MAX) or 1
-    numbers = range(0, len(rows), every)
-    records = [(at, row, "", at) for at, row in zip(numbers, rows[::every], strict=True)]
+    records = [(at, row, "", at) for at, row in rows.sample(every)]
     return _packed(records[:: -(-_size_bytes(records) // BYTES_MAX)])
 
 

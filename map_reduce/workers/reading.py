@@ -18,6 +18,7 @@ from map_reduce.counters import Origin, PerTask
 from map_reduce.errors import InputError, InputUnreadableError, MapReduceError
 from map_reduce.inputs import files
 from map_reduce.inputs.files import files_of, lines_before, texts_of
+from map_reduce.inputs.frames import RowsWithBadRecords
 from map_reduce.inputs.rows import Lines, PieceAt, kind_of
 from map_reduce.kernel import compiled, count_line_ends, lines_of
 from map_reduce.messages.work import (
@@ -90,7 +91,7 @@ def batches_of(
     if isinstance(split, PartItems):
         return _parts(io.BytesIO(split.inline) if split.ref is None else open(_given(block), "rb"))
     data = split.data if isinstance(split, InlineItems) else _given(block).read_bytes()
-    return _items(split, data)
+    return _items(split, data, keep_bad)
 
 
 class Lump(NamedTuple):
@@ -195,9 +196,11 @@ def _given(block: Path | None) -> Path:
     return block
 
 
-def _items(split: InlineItems | BlockItems, data: bytes) -> Iterator[Batch]:
+def _items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iterator[Batch]:
     plain = None if compiled is None else compiled.load_lists(data)
     items = plain or load(data, "the items of the input", InputUnreadableError)
+    if type(items) is RowsWithBadRecords and not keep_bad:
+        raise items.error()
     if split.picked:
         for at, (key, value, path, number) in enumerate(items):
             yield Batch(range(at, at + 1), [key], [value], len(data), path, number)
