@@ -19,8 +19,10 @@ import math
 import os
 import re
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -42,6 +44,9 @@ _SURROGATES = re.compile("[\ud800-\udfff]")
 
 _SHORT_FLOATS = ("float32", "float16")
 """Types of NumPy with fewer digits than Python's float."""
+
+_CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
+"""A key of a JSON object that may not have been a str."""
 
 
 def json_encoder(otherwise: Callable[[Any], Any] | None = None) -> Callable[[Any], str]:
@@ -65,10 +70,13 @@ def json_encoder(otherwise: Callable[[Any], Any] | None = None) -> Callable[[Any
         return given
 
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=plain).encode
+    decode = json.JSONDecoder(object_pairs_hook=_json_object).decode
 
     def text_of(value: Any) -> str:
         try:
             text = encode(value)
+            if "{" in text and _CONVERTED_KEY.search(text):
+                decode(text)  # raises if two keys have become the same text
         except (TypeError, ValueError):  # a key of a dict, NaN or infinity, or a Decimal
             given = _plain(value, otherwise)
             try:
@@ -99,7 +107,7 @@ def _digits(value: decimal.Decimal) -> str:
 def _plain(value: Any, otherwise: Callable[[Any], Any] | None) -> Any:
     """Convert a value to dicts, lists, texts and numbers, which can be Decimals."""
     if isinstance(value, Mapping):
-        return {_name(key): _plain(held, otherwise) for key, held in value.items()}
+        return _json_object([(_name(key), _plain(held, otherwise)) for key, held in value.items()])
     if isinstance(value, list | tuple):
         return [_plain(held, otherwise) for held in value]
     plain = scalar_of(value, for_json=True)
@@ -115,6 +123,15 @@ def _plain(value: Any, otherwise: Callable[[Any], Any] | None) -> Any:
     if otherwise is not None:
         return otherwise(value)
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+
+
+def _json_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a dict. Raises ValueError if a key occurs twice: readers would lose a value."""
+    made = dict(items)
+    if len(made) < len(items):
+        [(name, _)] = Counter(name for name, _ in items).most_common(1)
+        raise ValueError(f"several keys of a dict would be written as {name!r}")
+    return made
 
 
 def _name(key: Any) -> str:
@@ -134,8 +151,9 @@ def _listed(value: Any) -> Iterable[Any] | None:
             return sorted(value)
         except TypeError:
             return list(value)
-    if type(value).__name__ == "ndarray" and value.ndim and value.dtype.name in _SHORT_FLOATS:
-        return list(value)
+    is_array = type(value).__name__ == "ndarray" and value.ndim
+    if is_array and (value.dtype.name in _SHORT_FLOATS or value.dtype.kind in "mM"):
+        return list(value)  # tolist() would add digits to these floats, and make ints of times
     for method in ("tolist", "to_list"):
         if callable(given := getattr(value, method, None)):
             listed = given()
@@ -216,30 +234,38 @@ def table_of(keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | 
         OutputError: the values of a column have no common type; the message names the result.
     """
     pa = pyarrow()
+    from map_reduce.arrays import ERRORS
+
     columns = _parted("key", keys)
     for name, cells in _parted("value", values).items():
-        columns[f"value_{name}" if name in columns else name] = cells
+        while name in columns:
+            name = f"value_{name}"
+        columns[name] = cells
     if names is not None:
         if isinstance(names, str) or len(names) != len(columns):
             raise ConfigError(
                 f"the results have {len(columns)} columns ({', '.join(columns)}); {names!r} is "
                 "not a list with the same number of names"
             )
+        if len(set(names)) < len(names):
+            raise ConfigError(f"the names of columns must differ, but they are {names!r}")
         columns = dict(zip(names, columns.values(), strict=True))
     arrays = []
     for name, cells in columns.items():
         try:
-            arrays.append(_array(pa, cells))
-        except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
-            raise _no_type(pa, name, keys, values, cells, error) from error
+            arrays.append(_array(cells))
+        except ERRORS as error:
+            raise _no_type(name, keys, values, cells, error) from error
     return pa.table(arrays, names=list(columns))
 
 
-def _array(pa: Any, cells: Sequence[Any]) -> Any:
+def _array(cells: Sequence[Any]) -> Any:
+    from map_reduce.arrays import exact_array
+
     try:
-        return pa.array(cells)
+        return exact_array(cells)
     except UnicodeEncodeError:  # half a surrogate pair, or an undecodable byte
-        return pa.array(
+        return exact_array(
             [
                 encoded([cell]).decode("utf-8", "replace") if isinstance(cell, str) else cell
                 for cell in cells
@@ -268,7 +294,6 @@ def _parted(name: str, cells: Sequence[Any]) -> dict[str, Sequence[Any]]:
 
 
 def _no_type(
-    pa: Any,
     name: str,
     keys: Sequence[Any],
     values: Sequence[Any],
@@ -276,14 +301,16 @@ def _no_type(
     error: Exception,
 ) -> OutputError:
     """Return the error for the first result that does not fit with the earlier ones."""
+    from map_reduce.arrays import ERRORS
+
     fit, unfit_from = 0, len(cells)
     while unfit_from - fit > 1:
         half = (fit + unfit_from) // 2
         try:
-            _array(pa, cells[:half])
+            _array(cells[:half])
             fit = half
-        except (pa.ArrowException, OverflowError, TypeError, ValueError):
-            unfit_from = half
+        except ERRORS as earlier:
+            unfit_from, error = half, earlier
     why = (
         f"column {name!r} cannot hold this value together with the earlier ones "
         f"({shortened(str(error), 150)})"
@@ -349,26 +376,49 @@ def _groups(file: Any) -> Iterable[Any]:
 def _common(schemas: set[Any]) -> Any:
     """Return columns for all results."""
     pa = pyarrow()
+    unify = partial(pa.unify_schemas, promote_options="permissive")
+    ordered = sorted(schemas, key=str)
     try:
-        return pa.unify_schemas(sorted(schemas, key=str), promote_options="permissive")
+        return unify(ordered)
     except pa.ArrowException as error:
-        raise _no_columns(error) from error
+        for name in dict.fromkeys(name for schema in ordered for name in schema.names):
+            try:
+                unify([pa.schema([own.field(name)]) for own in ordered if name in own.names])
+            except pa.ArrowException as of_column:
+                raise _no_columns(name, of_column) from error
+        raise
 
 
-def _no_columns(error: Exception) -> OutputError:
+def _no_columns(name: str, error: Exception) -> OutputError:
     return OutputError(
-        f"the results do not fit in common columns: {error}. Return values of one type "
-        "from reduce, or save the results in another format"
+        f"the results do not fit in common columns: column {name!r} cannot hold all of its values "
+        f"({shortened(str(error), 200)}). Return values of one type from reduce, or save the "
+        "results in another format"
     )
+
+
+def _writer(path: Path, schema: Any) -> Any:
+    """Open a Parquet file. Raises OutputError if Parquet lacks the type of a column."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    try:
+        return parquet.ParquetWriter(path, schema)
+    except pa.ArrowNotImplementedError as error:
+        for field in schema:
+            try:
+                parquet.ParquetWriter(pa.BufferOutputStream(), pa.schema([field])).close()
+            except pa.ArrowNotImplementedError as of_column:
+                raise _no_columns(field.name, of_column) from error
+        raise
 
 
 def _write(path: Path, tables: Iterable[Any], schema: Any) -> bool:
     """Write the tables; return False at the first one with other columns: the file is then
     incomplete."""
     import pyarrow as pa
-    from pyarrow import parquet
 
-    with parquet.ParquetWriter(path, schema) as file:
+    with _writer(path, schema) as file:
         held: list[Any] = []
         for table in tables:
             if table.schema != schema:
@@ -386,13 +436,15 @@ def _fitted(table: Any, schema: Any) -> Any:
     """Return the table with all columns of the schema; missing ones are null."""
     import pyarrow as pa
 
-    try:
-        columns = [
-            table[field.name].cast(field.type)
-            if field.name in table.column_names
-            else pa.nulls(table.num_rows, field.type)
-            for field in schema
-        ]
-    except pa.ArrowException as error:
-        raise _no_columns(error) from error
+    from map_reduce.arrays import ERRORS, exact_cast
+
+    columns = []
+    for field in schema:
+        if field.name not in table.column_names:
+            columns.append(pa.nulls(table.num_rows, field.type))
+            continue
+        try:
+            columns.append(exact_cast(table[field.name], field.type))
+        except ERRORS as error:
+            raise _no_columns(field.name, error) from error
     return pa.table(columns, schema=schema)

@@ -638,8 +638,15 @@ class JobHandle(InRing):
         return table_of([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
-        return self.to_arrow(names, timeout_s).to_pandas()
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
+
+        A column of ints with None has floats, as usual in pandas. If floats would round one of
+        them, it has the type ``Int64``.
+        """
+        table = self.to_arrow(names, timeout_s)
+        from map_reduce.arrays import to_pandas  # needs pyarrow, which is there now
+
+        return to_pandas(table)
 
     def stream(self, timeout_s: float | None = None) -> Iterator[tuple[Any, Any]]:
         """Wait for the end of the job, and yield each key with the value that reduce returned for

@@ -1,0 +1,193 @@
+"""Converts Python values to arrays of pyarrow, and tables to pandas, without changing a value.
+
+pyarrow chooses the type of an array by its first values, and forces the others into it: a datetime
+after a date loses its time, a number after a datetime becomes a time in 1970, text next to bytes
+becomes bytes. So unless all values have one type that is known to be safe, the array is converted
+back and compared with them.
+
+These differences are accepted, because a column has only one type: an int becomes an equal float
+or Decimal, a tuple or set becomes a list, a dict gets None for the keys of other dicts, and a time
+with a zone becomes the same instant in the zone of the column.
+
+This module is imported only if results become a table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import chain
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import types
+
+from map_reduce.errors import shown
+
+ERRORS = (pa.ArrowException, OverflowError, TypeError, ValueError)
+"""What the functions of this module raise if values do not fit."""
+
+_SAFE_TOGETHER = ({int, float}, {int, Decimal}, {str}, {bytes}, {bool}, {date}, {timedelta})
+"""Types for which pyarrow either is exact or raises an error."""
+
+_WHOLE_FLOATS = 1 << 53
+
+
+def exact_array(values: Sequence[Any]) -> Any:
+    """Return an array with these values. Raises one of :data:`ERRORS` if there is none."""
+    array = pa.array(values)
+    if _are_safe(values):
+        return array
+    if _has_nanoseconds(values):
+        array = pa.array(values, _in_nanoseconds(array.type))
+    _check(values, array)
+    return array
+
+
+def exact_cast(column: Any, kind: Any) -> Any:
+    """Return a column as another type. Raises one of :data:`ERRORS` if a value would change."""
+    try:
+        cast = column.cast(kind)
+    except pa.ArrowException:  # ints become Decimals only if the type has room for any int
+        values = column.to_pylist()
+        cast = pa.array(values, kind)
+        _check(values, cast)
+        return cast
+    is_checked_by_pyarrow = (
+        kind == column.type
+        or types.is_null(column.type)
+        or types.is_integer(column.type)
+        or (types.is_decimal(column.type) and types.is_decimal(kind))
+    )
+    if not is_checked_by_pyarrow:
+        _check(column.to_pylist(), cast)
+    return cast
+
+
+def _are_safe(values: Sequence[Any]) -> bool:
+    kinds = set(map(type, values)) - {type(None)}
+    if any(kinds <= safe for safe in _SAFE_TOGETHER):
+        return True
+    given = [value for value in values if value is not None]
+    if kinds <= {list, tuple, set}:
+        return _are_safe([*chain.from_iterable(given)])
+    if kinds == {dict}:
+        keys = set(chain.from_iterable(given))
+        return all(type(key) is str and _are_safe([row.get(key) for row in given]) for key in keys)
+    if kinds == {datetime}:
+        return len({value.utcoffset() is None for value in given}) == 1
+    if kinds == {time}:
+        return all(value.tzinfo is None for value in given)
+    if len(kinds) == 1 and kinds.pop().__module__ == "numpy":
+        dtypes = {value.dtype for value in given}
+        return len(dtypes) == 1 and dtypes.pop().kind in "biufmM"
+    return False
+
+
+def _has_nanoseconds(value: Any) -> bool:
+    if isinstance(value, datetime | timedelta):  # the subclasses of pandas
+        return bool(getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0))
+    if isinstance(value, dict):
+        return any(map(_has_nanoseconds, value.values()))
+    return isinstance(value, list | tuple | set) and any(map(_has_nanoseconds, value))
+
+
+def _in_nanoseconds(kind: Any) -> Any:
+    if types.is_timestamp(kind):
+        return pa.timestamp("ns", kind.tz)
+    if types.is_duration(kind):
+        return pa.duration("ns")
+    if types.is_list(kind):
+        return pa.list_(_in_nanoseconds(kind.value_type))
+    if types.is_struct(kind):
+        return pa.struct([field.with_type(_in_nanoseconds(field.type)) for field in kind])
+    return kind
+
+
+def _check(values: Sequence[Any], array: Any) -> None:
+    for value, stored in zip(values, array.to_pylist(), strict=True):
+        if not _is_same(value, stored):
+            raise ValueError(f"{shown(value)} would become {shown(stored)}")
+
+
+def _is_same(value: Any, stored: Any) -> bool:
+    if isinstance(value, pa.Scalar):
+        value = value.as_py()
+    if isinstance(stored, list):
+        return len(value) == len(stored) and all(map(_is_same, value, stored))
+    if isinstance(stored, dict):
+        return all(key in stored and _is_same(item, stored[key]) for key, item in value.items())
+    if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
+        value = value.item()  # NumPy would compare with fewer digits
+    if value is None or value != value:  # NaN or NaT
+        return stored is None or stored != stored
+    if any(isinstance(value, kind) != isinstance(stored, kind) for kind in (bool, str)):
+        return False
+    if isinstance(value, Decimal) and not isinstance(stored, Decimal):
+        return False
+    if isinstance(value, datetime) and isinstance(stored, datetime):
+        return _is_same_instant(value, stored)
+    return bool(value == stored)
+
+
+def _is_same_instant(one: datetime, other: datetime) -> bool:
+    """Unlike ``==``, this also works in the hour that repeats when summer time ends."""
+    offset, other_offset = one.utcoffset(), other.utcoffset()
+    if offset is None or other_offset is None:
+        return one == other
+    return one.replace(tzinfo=None) - other.replace(tzinfo=None) == offset - other_offset
+
+
+# ---------------------------------------------------------------------- pandas
+
+
+def to_pandas(table: Any) -> Any:
+    """Return a table as a data frame, with pyarrow's usual types wherever these are exact."""
+    import pandas
+
+    own = {}
+    for at, (name, column) in enumerate(zip(table.column_names, table.columns, strict=True)):
+        if all(map(_is_exact_in_pandas, column.chunks)):
+            continue
+        dtype = object
+        if types.is_integer(column.type):
+            dtype = pandas.UInt64Dtype() if types.is_uint64(column.type) else pandas.Int64Dtype()
+        own[name] = pandas.Series(column.to_pylist(), dtype=dtype)
+        table = table.set_column(at, name, pa.nulls(table.num_rows))
+    frame = table.to_pandas()
+    for name, series in own.items():
+        frame[name] = series
+    return frame
+
+
+def _is_exact_in_pandas(array: Any) -> bool:
+    is_nested = types.is_nested(array.type)
+    for leaf in _leaves(array):
+        kind = leaf.type
+        if isinstance(kind, pa.BaseExtensionType):  # a UUID would be bytes
+            return False
+        if types.is_integer(kind) and leaf.null_count and not _fits_floats(leaf):
+            return False
+        is_time = types.is_timestamp(kind) or types.is_duration(kind)
+        if is_nested and is_time and (kind.unit == "ns" or getattr(kind, "tz", None)):
+            return False  # it would be an int, or lose its zone
+    return True
+
+
+def _leaves(array: Any) -> Iterator[Any]:
+    """Yield the arrays of single values inside lists and structs."""
+    if types.is_struct(array.type):
+        for child in array.flatten():
+            yield from _leaves(child)
+    elif types.is_list(array.type):
+        yield from _leaves(array.flatten())
+    else:
+        yield array
+
+
+def _fits_floats(integers: Any) -> bool:
+    from pyarrow import compute
+
+    extremes = compute.min_max(integers).as_py().values()
+    return all(abs(number or 0) <= _WHOLE_FLOATS for number in extremes)
