@@ -44,7 +44,7 @@ from map_reduce.errors import (
     OutputError,
     did_you_mean,
 )
-from map_reduce.formats import check_format
+from map_reduce.formats import check_format, unfit
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ordering import IncomparableError, in_order, is_nan
@@ -479,7 +479,10 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
     """
     encode = json_encoder(repr)
     for key, value in results:
-        text = f"{encode([key, value])}\n" if as_json else f"{key}\t{value}\n"
+        try:
+            text = f"{encode([key, value])}\n" if as_json else f"{key}\t{value}\n"
+        except ValueError as error:
+            raise unfit("JSON" if as_json else "text", key, value, str(error)) from error
         try:
             out.write(text)
         except UnicodeEncodeError:
