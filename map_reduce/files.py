@@ -12,8 +12,16 @@ from typing import Any
 
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.frozen import dataclass, field
+from map_reduce.redaction import redact_argument
 
 __all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]
+
+
+class _RedactedPaths(tuple[str, ...]):
+    """Paths whose ``repr`` has no passwords or signatures."""
+
+    def __repr__(self) -> str:
+        return repr(tuple(redact_argument(os.fsdecode(path)) for path in self))
 
 
 @dataclass(frozen=True, init=False)
@@ -50,7 +58,7 @@ class Files:
                     f"a path is a str or a Path, not {type(path).__name__}; for the paths in a "
                     "list, pass Files(*paths)"
                 )
-        object.__setattr__(self, "paths", tuple(os.fspath(path) for path in paths))
+        object.__setattr__(self, "paths", _RedactedPaths(os.fspath(path) for path in paths))
         object.__setattr__(self, "encoding", encoding)
         object.__setattr__(self, "errors", errors)
         if storage_options is not None and not isinstance(storage_options, Mapping):
@@ -266,7 +274,7 @@ class Parquet(Files):
     """Parquet, Arrow and Feather files as input: ``map(row_number, row)``. A row is a dict.
 
     Args:
-        paths, storage_options: as for :class:`Files`.
+        paths, storage_options: as for :class:`Files`. A path can also be the folder of a table.
         columns: names of the columns to read; by default all. Reading few is much faster.
         batches: give many rows at a time: ``map(number_of_first_row, batch)``, with a
             :class:`pyarrow.RecordBatch`. Calculations on whole columns are many times faster this

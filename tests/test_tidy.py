@@ -35,6 +35,7 @@ EVERYWHERE = {
     "liveness",
     "_version",
     "map_reduce",
+    "redaction",
     "tuples",
 }
 LAYERS = {
@@ -44,6 +45,7 @@ LAYERS = {
     "late": set(),
     "liveness": set(),
     "_version": set(),
+    "redaction": set(),
     "tuples": set(),
     "pickling": {"machine", "kernel"},
     "ordering": {"kernel"},

@@ -53,7 +53,7 @@ from map_reduce.errors import (
 )
 from map_reduce.folders import make_private
 from map_reduce.job import Job
-from map_reduce.jobs.history import History
+from map_reduce.jobs.history import History, redacted
 from map_reduce.jobs.tasks import past_job_of
 from map_reduce.messages import (
     ENDED,
@@ -73,6 +73,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.pickling import HERE
+from map_reduce.redaction import mask_arguments
 from map_reduce.server.access import Access
 from map_reduce.server.configs import NodeConfig
 from map_reduce.tuples import NamedTuple
@@ -106,7 +107,7 @@ def chosen(calls: list[FailedCall], number: int) -> FailedCall:
     if not calls:
         raise JobError(
             "there is nothing to replay: no record of this job failed in map or reduce, or the "
-            "record was longer than 16 KiB (1 KiB if it was left out)"
+            "record was longer than 16 KiB (1 KiB if it was left out), or contained a secret"
         )
     if not 1 <= number <= len(calls):
         raise ConfigError(f"there is no failed record {number}; there are {len(calls)}")
@@ -153,13 +154,13 @@ def _folder() -> Path:
 
 
 def keep_functions(job_id: str, job: Job) -> None:
-    """Store the functions for another program of this user.
+    """Store the functions for another program of this user, without the secrets of ``sys.argv``.
 
     Raises:
         OSError: the state folder cannot be written to.
         FunctionError: the functions do not pickle any more.
     """
-    data = pickle_functions(job)
+    data = mask_arguments(pickle_functions(job), [str(word) for word in sys.argv])
     if len(data) > BYTES_MAX:
         return
     folder = _folder()
@@ -607,7 +608,7 @@ def remembered(memory: Memory, job_id: str) -> PastJob | None:
     """Return what is remembered of a job that has ended; None if nothing is."""
     for line in memory.told(GetPastJobs((job_id,))).lines:
         try:
-            return past_job_of(line)
+            return redacted(past_job_of(line))
         except ProtocolError:
             continue  # the line is damaged; the job may still be there
     return None

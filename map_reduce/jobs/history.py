@@ -55,6 +55,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Member
+from map_reduce.redaction import redact, redact_links
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import has_started
 
@@ -117,6 +118,41 @@ UNREAD_MAX = 1000
 """After this many added lines, the index is read from the files again."""
 
 
+def redacted(job: PastJob) -> PastJob:
+    """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
+    replace = msgspec.structs.replace
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, message=redact(failure.message), output=redact(failure.output))
+    skipped = tuple(
+        replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
+        for bad in job.tally.skipped
+    )
+    return replace(
+        job,
+        name=redact_links(job.name),
+        command=redact_links(job.command),
+        failure=failure,
+        tally=replace(job.tally, skipped=skipped),
+    )
+
+
+def _without_secrets(job: PastJob) -> PastJob:
+    """Return a job as it is stored, also without pickles that contain a secret."""
+
+    def safe(pickled: bytes) -> bytes:
+        text = pickled.decode("latin-1")
+        return pickled if redact(text) == text else b""
+
+    replace = msgspec.structs.replace
+    job = redacted(job)
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
+    skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
+    return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
+
+
 class History:
     """The history of ended jobs; see the module's docstring. Safe to use from many threads.
 
@@ -167,6 +203,7 @@ class History:
         """Add a job to the history. Returns the line to send to other nodes."""
         if not self.jobs_max:
             return b""
+        job = _without_secrets(job)
         if not self._later:
             line = encoded(job)
             self.add([line])
