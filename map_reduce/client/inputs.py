@@ -18,13 +18,12 @@ a list or tuple with one of these two  several inputs, one after another
 any other iterable                     ``map(index, item)``, indices from 0
 =====================================  =======================================================
 
-Files come in the order given, the matches of a pattern in the order of their names. A file
-named twice is read twice.
+Files come in the order given, the matches of a pattern in the order of their names.
 
-Patterns work as in :func:`glob.glob`, with two differences, so that no file is counted twice.
-``**`` does not follow links to folders, as in bash. A file that is found in several ways, such as
-by its own name and by a link's, is found once. A file that is named in full is read as often as it
-is named.
+Patterns work as in :func:`glob.glob`, with three differences, so that no record is counted twice.
+``**`` does not follow links to folders, as in bash. Wildcards do not enter ``_temporary`` folders.
+A file that is found in several ways, such as by a link or by two different patterns, is found once.
+A file that is named in full is read as often as it is named.
 
 A dataset is an input that is stored once in the ring and read by any number of jobs: a job without
 input that owns the blocks. So its blocks are kept, copied and deleted like those of any job,
@@ -74,16 +73,21 @@ from map_reduce.messages import (
     UnreadFile,
     size_bytes_of,
 )
+from map_reduce.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 
 if TYPE_CHECKING:
     import glob
 
     from map_reduce.inputs import files as input_files
+    from map_reduce.inputs import patterns, table_folders
     from map_reduce.inputs import rows as of_rows
+    from map_reduce.inputs.addresses import FoundFiles
     from map_reduce.inputs.stores import StoredFile
 else:  # only for files
     glob = Late("glob")
     input_files = Late("map_reduce.inputs.files")
+    patterns = Late("map_reduce.inputs.patterns")
+    table_folders = Late("map_reduce.inputs.table_folders")
     of_rows = Late("map_reduce.inputs.rows")
 
 
@@ -91,6 +95,9 @@ else:  # only for files
 
 
 _PACKAGE = os.path.join(os.path.dirname(map_reduce.__file__), "")
+
+WARNINGS_MAX = 3
+"""The number of warnings about the files of one address."""
 
 
 def matches(path: str) -> list[str]:
@@ -106,7 +113,7 @@ def matches(path: str) -> list[str]:
         return matches(expanded)
     if broken := input_files.broken_address(path):
         raise InputMissingError(broken)
-    told = repr(shortened(path, 300))
+    told = repr(shortened(redact_argument(path), 300))
     where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
     if not glob.has_magic(path):
         raise InputMissingError(f"no file {told}{where}")
@@ -116,10 +123,13 @@ def matches(path: str) -> list[str]:
         if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
             found = sorted(set(_glob(glob.escape(folder) + path[len(folder) :], links)))
             break
-    files = _once(found)
+    notes: list[str] = []
+    files = patterns.without_temporary(path, _once(found), notes)
+    for note in notes:
+        warn(note)
     _warn_of_links(path, links)
     if not files:
-        what = "only directories" if found else "no file"
+        what = "only temporary files" if notes else "only directories" if found else "no file"
         raise InputMissingError(f"the pattern {told} matches {what}{where}")
     return files
 
@@ -354,17 +364,21 @@ def held(data: Any) -> list[InRing]:
 def read_inputs(data: Any, *, may_leave_out: bool = False) -> list[AnyInput]:
     """Read all inputs of :func:`as_several`. Raises as :func:`read_input` and
     :meth:`InRing.as_source`."""
+    names: dict[str, str] = {}
     return [
-        part.as_source() if isinstance(part, InRing) else read_input(part, may_leave_out)
+        part.as_source() if isinstance(part, InRing) else read_input(part, may_leave_out, names)
         for part in as_several(data)
     ]
 
 
-def read_input(data: Any, may_leave_out: bool = False) -> ItemInput | FileInput:
+def read_input(
+    data: Any, may_leave_out: bool = False, names: dict[str, str] | None = None
+) -> ItemInput | FileInput:
     """Tell what ``data`` is. Opens no file and takes nothing from an iterator, but looks up
     addresses.
 
     ``may_leave_out``: unreadable files are no error, as long as there are others.
+    ``names``: the addresses of the job's other inputs, by the names of their files.
 
     Raises:
         InputTypeError: the data is neither files, nor a mapping, nor an iterable.
@@ -372,17 +386,18 @@ def read_input(data: Any, may_leave_out: bool = False) -> ItemInput | FileInput:
         InputUnreadableError: a path is a directory or something else that is not a file.
         InputEncodingError: there is no such encoding, or no such error handler.
     """
+    names = {} if names is None else names
     if isinstance(data, Files):
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
         form = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
-        return _files(data.paths, form, may_leave_out, encoded_options(data.storage_options))
+        return _files(data.paths, form, may_leave_out, names, encoded_options(data.storage_options))
     if isinstance(data, os.PathLike):
-        return _files((data,), TextFormat(), may_leave_out)
+        return _files((data,), TextFormat(), may_leave_out, names)
     if isinstance(data, str):
         try:
-            return _files((data,), TextFormat(), may_leave_out)
+            return _files((data,), TextFormat(), may_leave_out, names)
         except InputMissingError as error:
             if not re.search(r"\s", data) or os.path.lexists(data):
                 raise
@@ -408,7 +423,7 @@ def read_input(data: Any, may_leave_out: bool = False) -> ItemInput | FileInput:
     if isinstance(data, list | tuple):
         paths = _paths_among(data)
         if paths:
-            return _files(paths, TextFormat(), may_leave_out)
+            return _files(paths, TextFormat(), may_leave_out, names)
         _warn_of_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:
@@ -505,6 +520,7 @@ def _files(
     paths: Iterable[str | os.PathLike[str]],
     format: TextFormat,
     may_leave_out: bool,
+    names: dict[str, str],
     storage_options: str = "",
 ) -> FileInput:
     found: list[str] = []
@@ -516,18 +532,19 @@ def _files(
         local_path(path) if input_files.is_address(path) else path
         for path in map(os.fsdecode, paths)
     ]
-    at_addresses = _Addresses([*filter(input_files.is_address, named)], format, storage_options)
+    addresses = [*filter(input_files.is_address, named)]
+    at_addresses = _Addresses(addresses, format, storage_options, names)
+    groups: list[_PathMatches] = []
     for path in named:
         try:
-            matching = (
-                at_addresses.found[path] if input_files.is_address(path) else _matches(path, format)
-            )
+            is_address = input_files.is_address(path)
+            groups.append(at_addresses.matches(path) if is_address else _matches(path, format))
         except InputMissingError as error:
             if not may_leave_out or glob.has_magic(path):
                 raise
             errors.append(error)
-            unread.append(UnreadFile(_shown(path), str(error)))
-            continue
+            unread.append(UnreadFile(_shown(redact_argument(path)), str(error)))
+    for matching in _without_overlap(groups):
         for match in matching:
             try:
                 absolute, is_pipe, file_bytes = (
@@ -541,13 +558,16 @@ def _files(
                 if not may_leave_out:
                     raise
                 errors.append(error)
-                unread.append(UnreadFile(_shown(match), str(error)))
+                name = _shown(match) if isinstance(match, str) else at_addresses.name_of(match)
+                unread.append(UnreadFile(name, str(error)))
     if errors and not found:
         raise errors[0]
     stored = at_addresses.stored
     if of_rows.kind_of(format).is_table:
         from map_reduce.inputs.tables import texts_in_folders
 
+        named_in_full = (file for group in groups if not group.is_listed for file in group.files)
+        table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
         if texts := texts_in_folders(found):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
@@ -555,23 +575,101 @@ def _files(
     return FileInput(tuple(found), format, *more)
 
 
-def _matches(path: str, format: TextFormat) -> list[str]:
+class _PathMatches(msgspec.Struct, frozen=True):
+    """The files of one path. ``is_listed``: it is a pattern or a folder, not a file's name."""
+
+    path: str
+    files: Sequence[str | StoredFile]
+    is_listed: bool
+
+
+def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
+    """Yield the files of each path. A pattern loses the files that are named in full, or that a
+    different pattern has matched before it."""
+    if len(groups) < 2 or not any(group.is_listed for group in groups):
+        yield from (group.files for group in groups)
+        return
+    owners = {
+        _identity(file): "" for group in groups if not group.is_listed for file in group.files
+    }
+    for group in groups:
+        yield [
+            file
+            for file in group.files
+            if not group.is_listed or owners.setdefault(_identity(file), group.path) == group.path
+        ]
+
+
+def _identity(file: str | StoredFile) -> str:
+    """Return a text that is equal for all ways to write the path or address of a file."""
+    if isinstance(file, str):
+        return os.path.realpath(file)
+    scheme, _, rest = file.address.partition("://")
+    if scheme in WEB_SCHEMES:
+        return f"{scheme}://{urllib.parse.unquote(rest, errors='surrogateescape')}"
+    return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
+
+
+def _matches(path: str, format: TextFormat) -> _PathMatches:
     """Return the files of a path or pattern, or of a folder with a table, as Spark and Dask save
     it."""
     folder = os.path.expanduser(path)
-    if not (of_rows.kind_of(format).is_table and os.path.isdir(folder)):
-        return matches(path)
-    from map_reduce.inputs.tables import of_table
+    is_table = of_rows.kind_of(format).is_table
+    if is_table and os.path.isdir(folder):
+        return _PathMatches(path, _table_in(folder), is_listed=True)
+    files = matches(path)
+    is_listed = files not in ([path], [folder])
+    if is_table and is_listed:
+        _refuse_versioned_tables(files)
+        files = [file for file in files if os.path.basename(file) not in table_folders.SUMMARIES]
+        if not files:
+            raise InputMissingError(f"the pattern {path!r} matches no file with rows")
+    return _PathMatches(path, files, is_listed)
 
-    return of_table(folder, matches(os.path.join(glob.escape(folder), "**")))
+
+def _table_in(folder: str) -> list[str]:
+    """Return the files of the table in a local folder."""
+    links: list[str] = []
+    files = _once(sorted(set(_glob(os.path.join(glob.escape(folder), "**"), links))))
+    _warn_of_links(os.path.join(folder, "**"), links)
+    notes: list[str] = []
+    files = table_folders.table_files(folder, files, lambda paths: map(_head, paths), notes)
+    _refuse_versioned_tables(files)
+    for note in notes:
+        warn(note)
+    return files
 
 
-def _shown(match: str | StoredFile) -> str:
-    if not isinstance(match, str):
-        from map_reduce.inputs.stores import shown
+def _head(path: str) -> bytes | None:
+    try:
+        with input_files.open_file(path) as file:
+            return file.read_at(0, table_folders.MAGIC_BYTES)
+    except (InputError, OSError):
+        return None
 
-        return shown(match.address)
-    return os.fsencode(os.path.abspath(match)).decode("utf-8", "backslashreplace")
+
+def _refuse_versioned_tables(files: list[str]) -> None:
+    """Check the folders above the files, also where links lead."""
+    one_in_each_folder = {os.path.dirname(file): file for file in files}.values()
+    paths = [*one_in_each_folder, *filter(os.path.islink, files)]
+    table_folders.refuse_versioned_tables(
+        [
+            *map(os.path.realpath, paths),
+            *(os.path.join(os.path.realpath(os.path.dirname(path)), "") for path in paths),
+        ],
+        lambda folders: map(_names_in, folders),
+    )
+
+
+def _names_in(folder: str) -> list[str] | None:
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return None
+
+
+def _shown(path: str) -> str:
+    return os.fsencode(os.path.abspath(path)).decode("utf-8", "backslashreplace")
 
 
 def encoded_options(storage_options: Mapping[str, Any] | None) -> str:
@@ -599,8 +697,8 @@ def local_path(address: str) -> str:
     path = path.removeprefix("localhost")
     if not path.startswith("/"):
         raise InputMissingError(
-            f"{address!r} is not a file on this machine; write the full path after file://, as in "
-            "file:///data/a.txt"
+            f"{redact_argument(address)!r} is not a file on this machine; write the full "
+            "path after file://, as in file:///data/a.txt"
         )
     return path if os.path.lexists(path) else urllib.parse.unquote(path)
 
@@ -608,35 +706,58 @@ def local_path(address: str) -> str:
 class _Addresses:
     """Looks up files at addresses, all together.
 
+    Args:
+        names: the addresses of all inputs of the job, by the names of their files.
+
     Attributes:
-        found: the files at each address.
         stored: the files that were taken.
     """
 
-    def __init__(self, addresses: Sequence[str], format: TextFormat, options: str) -> None:
-        self.found: dict[str, list[StoredFile]] = {}
+    def __init__(
+        self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
+    ) -> None:
         self.stored: dict[str, FileText] = {}
+        self._found: dict[str, FoundFiles] = {}
         self._format = format
-        self._options = options
+        self._storage = Storage(options=options)
+        self._names = names
         if addresses:
-            from map_reduce.inputs import stores  # few jobs need it
+            from map_reduce.inputs.addresses import look_up  # few jobs need it
 
-            self.found = stores.look_up(
-                dict.fromkeys(addresses, Storage(options=options)),
-                of_tables=of_rows.kind_of(format).is_table,
-            )
+            is_table = of_rows.kind_of(format).is_table
+            self._found = look_up(addresses, self._storage, of_tables=is_table)
+
+    def matches(self, address: str) -> _PathMatches:
+        """Return the files at an address, and warn of files that are left out."""
+        found = self._found[address]
+        for text in found.warnings[:WARNINGS_MAX]:
+            warn(text)
+        return _PathMatches(address, found.files, found.is_listed)
+
+    def name_of(self, file: StoredFile) -> str:
+        """Return a name without secrets that no other address of the job has."""
+        name = first = public_name(file.address)
+        number = 1
+        while self._names.setdefault(name, file.address) != file.address:
+            number += 1
+            name = f"{first}#{number}"
+        return name
 
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
         """Return the file's address, whether it can be read only as a whole, and its size. Raises
         InputError."""
+        from map_reduce.inputs.stores import storage_for
+
         if file.error is not None:
             raise file.error
-        name, size = _shown(file), file.size or 0
-        storage = Storage("" if name == file.address else file.address, self._options)
+        name, size = self.name_of(file), file.size or 0
+        options = storage_for(file, self._storage).options
+        storage = Storage("" if name == file.address else file.address, options)
         self.stored[file.address] = FileText(
             name, 0, size, 0, size, 0, self._format, file.mark, storage
         )
-        return file.address, file.size is None or (size > 0 and not file.in_ranges), size
+        in_ranges = file.in_ranges and not file.is_encoded(self._format)
+        return file.address, file.size is None or (size > 0 and not in_ranges), size
 
 
 def _check_encoding(encoding: str, errors: str) -> None:

@@ -30,6 +30,7 @@ from map_reduce.late import Late, Log
 from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
+from map_reduce.redaction import redact_address
 from map_reduce.server.access import Access
 
 if TYPE_CHECKING:
@@ -56,8 +57,6 @@ else:  # most results are saved in a folder
 log = Log(__name__)
 
 NOTE = ".saving"
-
-OBJECT_STORES = ("s3", "s3a", "gs", "gcs")
 
 
 class Destination(Protocol):
@@ -106,10 +105,10 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in (*OBJECT_STORES, *stores.SCHEMES):
+    if path.partition("://")[0].lower() not in (*stores.OBJECT_STORES, *stores.SCHEMES):
         raise OutputError(
-            f"results cannot be saved at {stores.shown(path)!r}, only in folders, at s3://, gs:// "
-            "and hdfs://; save them in a folder, and copy it"
+            f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
+            "gs:// and hdfs://; save them in a folder, and copy it"
         )
     return InStore(path.rstrip("/"), encoded_options(options))
 
@@ -279,8 +278,8 @@ class InStore:
 
     def __init__(self, address: str, options: str) -> None:
         self._address = address
-        self._shown = stores.shown(address)
-        self._said = partial(stores.explained, storage=Storage(options=options))
+        self._shown = redact_address(address)
+        self._said = partial(stores.explained, storage=Storage(options=options), address=address)
         try:
             store = stores.store_of(address, Storage(options=options))
         except InputError as error:

@@ -29,6 +29,7 @@ from map_reduce.errors import (
 from map_reduce.formats import zstd
 from map_reduce.inputs.rows import LOOK_BYTES, LineEnds, Lines, PieceAt, begin, kind_of, line_ends
 from map_reduce.messages.work import FileText, FileTexts, TextFormat
+from map_reduce.redaction import redact_argument
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
@@ -445,6 +446,14 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
     with open_split(split) as file:
         file.check_unchanged(split)
         size = piece_bytes or PIECE_BYTES
+        if not isinstance(file, OpenFile) and file.is_encoded:
+            if split.end - split.start < split.file_size or split.is_of_packed:
+                raise InputUnreadableError(
+                    f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
+                    "its address itself instead of a pattern"
+                )
+            yield from texts_of_whole(split, size)
+            return
         if kind_of(split.format).is_table:
             if split.end:
                 yield _table(file, split, size)
@@ -782,6 +791,7 @@ def broken_address(path: str) -> str:
     none."""
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
         return ""
+    path = redact_argument(path)
     address = path.replace(":/", "://", 1)
     return f"{path!r} has only one slash after its colon; pass the str {address!r}, not a Path"
 

@@ -7,8 +7,8 @@ while the previous one is used. Requests that fail for a temporary reason are re
 A file is identified by its size and a mark: a checksum of its ETag, or of similar data from its
 store. Both are recorded at submission, and compared after each read.
 
-Addresses and options can contain credentials. So all messages go through :func:`shown` and
-:func:`explained`, and errors are raised without fsspec's errors as their cause.
+Addresses and options can contain credentials. So all messages go through
+:mod:`map_reduce.redaction`, and errors are raised without fsspec's errors as their cause.
 
 **Hadoop** has three clients: the package hdfs-native, which needs no Java; Hadoop's own library, by
 pyarrow; and Hadoop's web interface. fsspec has a class for each. But these take a ``?`` or ``#``
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import functools
-import html
+import io
 import logging
 import os
 import re
@@ -42,8 +42,19 @@ from map_reduce.errors import (
     InputUnreadableError,
     shortened,
 )
+from map_reduce.inputs import s3
+from map_reduce.inputs.content_encoding import decoded, encodings_of, needs_decoding
 from map_reduce.inputs.files import OpenFile, changed
-from map_reduce.messages.work import FileText, Storage, TextFormat
+from map_reduce.inputs.rows import kind_of
+from map_reduce.inputs.web_listing import PageLinks, links_of
+from map_reduce.messages.work import FileText, Rows, Storage, TextFormat
+from map_reduce.redaction import (
+    S3_SCHEMES,
+    WEB_SCHEMES,
+    redact_address,
+    redact_store_error,
+    split_address,
+)
 from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
@@ -96,9 +107,13 @@ def class_of(scheme: str) -> Any:
     """The class of fsspec for a scheme, corrected."""
     import fsspec
 
-    kind = fsspec.get_filesystem_class(scheme)
-    if scheme == "webhdfs":
-        correction: type = _WebHdfs
+    kind = fsspec.get_filesystem_class("s3" if scheme == "s3n" else scheme)
+    if scheme in S3_SCHEMES:
+        correction: type = s3.S3Corrections
+    elif scheme not in SCHEMES:
+        return kind
+    elif scheme == "webhdfs":
+        correction = _WebHdfs
     else:
         correction = _Native if kind.__module__.startswith("hdfs_native") else _OfHadoop
     return type(kind.__name__, (correction, kind), {})
@@ -274,15 +289,12 @@ PAUSES_S = (0.1, 0.4, 1.6, 6.4)
 TRIES_S_MAX = 120.0
 """After this time, requests are no longer repeated."""
 
-AT_ONCE = 16
-"""How many files are looked up at the same time."""
-
 AHEAD = 8
 """How many small files are fetched in advance while one is read."""
 
-_EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs", "http": "http", "https": "http"}
-_EXTRAS.update(dict.fromkeys(NATIVE, "hdfs"))
-_WEB = ("http", "https")
+_EXTRAS = {"gs": "gs", "gcs": "gs", "http": "http", "https": "http"}
+_EXTRAS.update(dict.fromkeys(NATIVE, "hdfs") | dict.fromkeys(S3_SCHEMES, "s3"))
+OBJECT_STORES = (*S3_SCHEMES, "gs", "gcs")
 _MARKS = ("ETag", "etag", "generation", "md5Hash", "Last-Modified", "LastModified")
 _TIMES = (
     "last_modified",
@@ -299,13 +311,14 @@ _OPEN_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", 
 _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 
 T = TypeVar("T")
-U = TypeVar("U")
 
 
 class StoredFile(NamedTuple):
     """The current state of a file at an address. ``size`` is None if the store does not know it.
 
     ``error``: why it cannot be read, although a name or pattern matches it.
+    ``encodings``: its ``Content-Encoding``, as far as known. ``redirect``: where a web server has
+    sent the request. ``is_listed``: the address is from a listing, not from the user.
     """
 
     address: str
@@ -313,24 +326,42 @@ class StoredFile(NamedTuple):
     mark: int
     in_ranges: bool = True
     error: InputError | None = None
+    encodings: tuple[str, ...] = ()
+    redirect: str = ""
+    is_listed: bool = False
+
+    def is_encoded(self, format: TextFormat) -> bool:
+        """Whether it has to be fetched whole and decoded before it can be read in this format."""
+        return needs_decoding(self.encodings, self.address, is_text=kind_of(format).is_text)
+
+
+def _file_of(address: str, info: Mapping[str, Any]) -> StoredFile:
+    """Describe a file by the data of its store."""
+    if encodings := encodings_of(info.get("contentEncoding")):
+        # Google Cloud Storage lists the compressed size, but sends all of the decoded file.
+        return StoredFile(address, None, _mark_of(info), in_ranges=False, encodings=encodings)
+    encodings = encodings_of(info.get("ContentEncoding"))
+    return StoredFile(address, info["size"], _mark_of(info), encodings=encodings)
+
+
+def listed_file(address: str, info: Mapping[str, Any]) -> StoredFile:
+    """Describe an entry of :meth:`RemoteStore.listing`."""
+    return _file_of(address, info)._replace(is_listed=True)
+
+
+def storage_for(file: StoredFile, storage: Storage) -> Storage:
+    """Add the options that this file needs to those of the user."""
+    is_s3 = file.address.partition("://")[0] in S3_SCHEMES
+    if not (is_s3 and file.is_listed and s3.VERSION_MARK in file.address):
+        return storage
+    options = {**_options(storage), s3.LITERAL_KEYS: True}
+    return Storage(storage.address, msgspec.json.encode(options).decode())
 
 
 # ---------------------------------------------------------------------- messages
 
 
-def shown(address: str) -> str:
-    """An address without anything that may be a password or a signature."""
-    scheme, _, rest = address.partition("://")
-    host, slash, path = rest.partition("/")
-    user, _, after = host.rpartition("@")
-    if scheme.lower() in _WEB or ":" in user:  # for others it is no secret, for example a container
-        host = after
-    if scheme.lower() in _WEB:
-        host, path = (re.sub(r"[?#].*", "?…", part, flags=re.DOTALL) for part in (host, path))
-    return f"{scheme}://{host}{slash}{path}"
-
-
-def explained(error: BaseException, storage: Storage) -> str:
+def explained(error: BaseException, storage: Storage, address: str = "") -> str:
     """The text of a store's error, without secrets."""
     if _is_late(error):
         return f"no answer within {ANSWER_S_MAX:g} s"
@@ -339,16 +370,13 @@ def explained(error: BaseException, storage: Storage) -> str:
     text = " ".join(message_of(error).split()) or type(error).__name__
     if "Max retries exceeded" in text and (reason := _REASON.search(text)):  # from requests
         return reason[0]
-    for secret in _secrets(_options(storage)):
-        text = text.replace(secret, "…")
-    text = re.sub(r"(\w://)[^/@\s]*@", r"\1", text)
-    return shortened(re.sub(r"(https?://[^\s?'\"]*)\?[^\s'\"]*", r"\1?…", text), 300)
+    return shortened(redact_store_error(text, address, _secrets(_options(storage))), 300)
 
 
 def _secrets(options: Any) -> Iterator[str]:
     if isinstance(options, str):
-        if len(options) > 3:
-            yield options
+        yield options
+        yield options.rpartition(" ")[2]  # the token in a header such as "Bearer …"
     elif isinstance(options, Mapping):
         for name, value in options.items():
             if name not in _OPEN_OPTIONS:
@@ -428,7 +456,7 @@ class _Connections:
         return answer
 
 
-class _Store:
+class RemoteStore:
     """An address, and how to read files there.
 
     ``hurries``: give up early if no server answers there, since the address may be wrong.
@@ -440,6 +468,7 @@ class _Store:
         self.storage = storage
         self.path = str(self.files._strip_protocol(address))
         self.hurries = False
+        self._scheme = address.partition("://")[0]
         self.asks_again = self._has_coroutines = getattr(self.files, "async_impl", False)
         self._connections = connections
 
@@ -466,17 +495,19 @@ class _Store:
         ask: Callable[[], _Asked[T]],
         asked: _Asked[T] | None = None,
         check: Callable[[T], object] = bool,
+        address: str = "",
     ) -> T:
         """Wait for an answer, and repeat the request if that can help.
 
         Args:
             asked: a request already sent.
             check: is called with the answer, and raises an error if the answer is wrong.
+            address: what is requested, if it is not the store's own address.
 
         Raises:
             InputMissingError, InputUnreadableError: there is no such file, or it cannot be read.
         """
-        start_s = time.monotonic()
+        start_s, address = time.monotonic(), address or self.address
         pauses_s = (*PAUSES_S[: 1 if self.asks_again else None], None)
         for tries, pause_s in enumerate(pauses_s, 1):
             try:
@@ -493,44 +524,86 @@ class _Store:
             if pause_s is None or late or (self.hurries and gone) or _is_final(failed):
                 break
             log.info(
-                "requesting %s again: %s", shown(self.address), explained(failed, self.storage)
+                "requesting %s again: %s",
+                redact_address(address),
+                explained(failed, self.storage, address),
             )
             time.sleep(pause_s)
-        raise _failure(self.address, failed, self.storage, tries)
+        raise _failure(address, failed, self.storage, tries)
+
+    def listing(
+        self, folder: str, prefix: str | None = None, address: str = ""
+    ) -> list[Mapping[str, Any]]:
+        """Return the entries of a folder. Raises as :meth:`patiently`.
+
+        Args:
+            prefix: lets an object store list, in one pass, the files at all depths whose paths in
+                the folder begin with this text.
+            address: of the folder, for errors; by default the store's own.
+        """
+        from fsspec import AbstractFileSystem
+
+        what = "find" if prefix is not None and self._scheme in OBJECT_STORES else "ls"
+        named: dict[str, Any] = {"prefix": prefix} if prefix and what == "find" else {}
+        if type(self.files).ls is AbstractFileSystem.ls:  # it can only match patterns itself
+            what, folder = "glob", self.path
+        found = self.patiently(
+            lambda: self.ask(what, folder or "/", detail=True, seconds=LIST_S_MAX, **named),
+            address=address,
+        )
+        return list(found.values() if isinstance(found, Mapping) else found)
+
+    def is_folder(self, path: str) -> bool:
+        """Whether there are files below this path. Raises as :meth:`patiently`."""
+        info = self.patiently(lambda: self.ask("info", path))
+        if info["type"] == "directory" or self._scheme not in OBJECT_STORES:
+            return bool(info["type"] == "directory")
+        return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path))
+
+    def refuse_prefix(self) -> None:
+        """Raise FolderError if the key at this address only marks a folder of the same name."""
+        if self._scheme not in OBJECT_STORES:
+            return
+        try:
+            is_folder = self.is_folder(self.path)
+        except InputError as error:
+            if is_temporary(error):
+                raise
+            return  # the user can read this key, but cannot list the bucket
+        if is_folder:
+            raise self._folder_error()
+
+    def _folder_error(self) -> FolderError:
+        folder = redact_address(self.address).rstrip("/")
+        return FolderError(
+            f"{folder!r} is a folder; for the files in it pass '{folder}/*', or '{folder}/**' "
+            "to include subfolders"
+        )
+
+    def head(self, size: int) -> bytes:
+        """Return the first bytes of the file. Raises as :meth:`patiently`."""
+        data: bytes = self.patiently(lambda: self.ask("cat_file", self.path, start=0, end=size))
+        return data
 
     # -------------------------------------------------- overridden for the web
 
     def look(self) -> StoredFile | None:
         """The file at the address itself, or None if there is none."""
+        what = "object_info" if self._scheme in S3_SCHEMES else "info"
         try:
-            info = self.patiently(lambda: self.ask("info", self.path))
+            info = self.patiently(lambda: self.ask(what, self.path))
         except InputMissingError:
             return None
         if info["type"] == "directory":
-            folder = shown(self.address).rstrip("/")
-            raise _FolderError(
-                f"{folder!r} is a folder; for the files in it pass '{folder}/*', or '{folder}/**' "
-                "to include subfolders"
-            )
-        return StoredFile(self.address, info["size"], _mark_of(info))
+            raise self._folder_error()
+        return _file_of(self.address, info)
 
-    def matching(self) -> list[StoredFile]:
-        """The files that match the address as a pattern, sorted by name."""
-        if not self.address.endswith(self.path):
-            plain = f"{self.address.partition('://')[0]}://{self.path}"
-            raise InputUnreadableError(
-                f"{shown(self.address)!r} has more parts than a path, so it cannot be a pattern; "
-                f"pass {plain!r}, and the other parts as storage_options"
-            )
-        found = self.patiently(lambda: self.ask("glob", self.path, detail=True, seconds=LIST_S_MAX))
-        before = self.address[: len(self.address) - len(self.path)]
-        hidden = self.path.rpartition("/")[2].startswith(".")
-        return [
-            StoredFile(before + name, info["size"], _mark_of(info))
-            for name, info in sorted(found.items())
-            if info["type"] != "directory"
-            and (hidden or not name.rpartition("/")[2].startswith("."))
-        ]
+    def download(self, path: str) -> tuple[str, ...]:
+        """Write the whole file to a local path, and return its ``Content-Encoding``."""
+        size = functools.partial(os.path.getsize, path)
+        self.patiently(lambda: self.ask("get_file", self.path, path, progress=size))
+        found = self.look()
+        return found.encodings if found else ()
 
     def is_pattern(self) -> bool:
         return any(sign in self.path for sign in "*?[")
@@ -538,8 +611,9 @@ class _Store:
     def range(self, start: int, end: int, split: FileText) -> _Asked[bytes]:
         return self.ask("cat_file", self.path, start=start, end=end)
 
-    def check(self, split: FileText) -> None:
-        """Raise InputChangedError if the file has changed since it was cut."""
+    def check(self, split: FileText) -> StoredFile | None:
+        """Return the file's current state. Raises InputChangedError if it has changed since it
+        was cut."""
         found = self.look()
         if found is None:
             raise _missing(split.path)
@@ -547,6 +621,11 @@ class _Store:
             raise changed(split.path, f"it had {split.file_size} bytes and has {found.size}")
         if found.mark != split.ending:
             raise changed(split.path, "it was rewritten")
+        return found
+
+
+class FolderError(InputUnreadableError):
+    """The address is that of a folder."""
 
 
 class _WebAnswer(NamedTuple):
@@ -554,9 +633,11 @@ class _WebAnswer(NamedTuple):
     size: int | None  # of the whole file
     mark: int
     in_ranges: bool
+    encodings: tuple[str, ...]
+    redirect: str
 
 
-class _Web(_Store):
+class WebStore(RemoteStore):
     """A web server. Each of its answers contains the file's size and mark."""
 
     def __init__(self, files: Any, address: str, storage: Storage) -> None:
@@ -564,32 +645,68 @@ class _Web(_Store):
         self.asks_again = False
 
     def look(self) -> StoredFile | None:
-        """See :meth:`_Store.look`. HEAD requests are not used, since many servers refuse them."""
+        """See :meth:`RemoteStore.look`. HEAD requests are not used, since many servers refuse them."""
         try:
             answer = self.patiently(lambda: _Asked(self.run(self._get(0, 1))))
         except InputMissingError:
             return None
-        return StoredFile(self.address, answer.size, answer.mark, answer.in_ranges)
+        file = StoredFile(self.address, answer.size, answer.mark, answer.in_ranges)
+        return file._replace(encodings=answer.encodings, redirect=answer.redirect)
 
-    def matching(self) -> list[StoredFile]:
-        links = self.patiently(lambda: self.ask("glob", self.path, seconds=LIST_S_MAX))
-        names = sorted({html.unescape(link) for link in links})
-        first = "" if self.path.rpartition("/")[2].startswith(".") else "."
-        options = Storage(options=self.storage.options)
-        found = look_up(
-            {
-                name: options
-                for name in names
-                if not name.endswith("/")
-                and not re.search(r"[?#]", name)  # the same list in another order
-                and not (first and name.rpartition("/")[2].startswith(first))
-            }
+    def page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
+        """Return a page's address after redirects, and its links. Raises as :meth:`patiently`.
+
+        Args:
+            base: what relative links refer to, if it is not the address and there is no redirect.
+        """
+        return self.patiently(
+            lambda: _Asked(self.run(self._page(address, base)), LIST_S_MAX), address=address
         )
-        return [each for one in found.values() for each in one]
+
+    def links_if_any(self, address: str) -> list[str]:
+        """Return the links of a page that probably does not exist. There is only one request,
+        because servers report a missing page with all kinds of errors."""
+        try:
+            return _Asked(self.run(self._page(address))).wait()[1].entries
+        except Exception as error:  # noqa: BLE001  aiohttp has many kinds
+            log.debug(
+                "no page %s: %s", redact_address(address), explained(error, self.storage, address)
+            )
+            return []
+
+    async def _page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
+        async with await self._request(address) as answer:
+            here = str(answer.url) if answer.history else base or address
+            if "Content-Type" in answer.headers and "html" not in answer.content_type:
+                return here, PageLinks([], [])
+            body = io.BytesIO(await answer.read())
+            data = b"".join(
+                decoded(body, await self._encodings_left(answer), redact_address(address))
+            )
+            try:
+                text = data.decode(answer.charset or "utf-8", "replace")
+            except LookupError:
+                text = data.decode("utf-8", "replace")
+            links = links_of(text, here)
+            if next_page := answer.links.get("next"):
+                links.pages.append(str(next_page["url"]))
+            return here, links
+
+    def download(self, path: str) -> tuple[str, ...]:
+        async def write() -> tuple[str, ...]:
+            async with await self._request(self.path) as answer:
+                with open(path, "wb") as file:
+                    async for piece in answer.content.iter_any():
+                        file.write(piece)
+                        file.flush()  # the file's size shows the progress
+                return await self._encodings_left(answer)
+
+        size = functools.partial(os.path.getsize, path)
+        return self.patiently(lambda: _Asked(self.run(write()), progress=size))
 
     def is_pattern(self) -> bool:
         """Question marks begin a query, and brackets contain an IPv6 address."""
-        return "*" in self.path.partition("?")[0]
+        return "*" in split_address(self.path)[2].partition("/")[2]
 
     def range(self, start: int, end: int, split: FileText) -> _Asked[bytes]:
         async def data() -> bytes:
@@ -607,27 +724,49 @@ class _Web(_Store):
     def check(self, split: FileText) -> None:
         """Does nothing: each answer was checked."""
 
-    async def _get(self, start: int, end: int) -> _WebAnswer:
+    async def _request(self, address: str, byte_range: str = "") -> Any:
+        """Send a request, and return the answer if it has data or refuses the range."""
         session = await self.files.set_session()
         options = dict(self.files.kwargs)
-        options["headers"] = {**options.get("headers", {}), "Range": f"bytes={start}-{end - 1}"}
-        async with session.get(self.files.encode_url(self.path), **options) as answer:
+        if byte_range:
+            options["headers"] = {**options.get("headers", {}), "Range": f"bytes={byte_range}"}
+        answer = await session.get(self.files.encode_url(address), **options)
+        if not (byte_range and answer.status == 416):
+            answer.raise_for_status()
+            if answer.status >= 300 or answer.status == 202:
+                answer.close()
+                raise ConnectionError(f"the server sent status {answer.status} instead of data")
+        return answer
+
+    async def _encodings_left(self, answer: Any) -> tuple[str, ...]:
+        """The answer's ``Content-Encoding``, unless the user lets aiohttp decode it."""
+        session = await self.files.set_session()
+        header = answer.headers.get("Content-Encoding")
+        return () if session.auto_decompress else encodings_of(header)
+
+    async def _get(self, start: int, end: int, *, as_range: bool = True) -> _WebAnswer:
+        byte_range = f"{start}-{end - 1}" if as_range else ""
+        async with await self._request(self.path, byte_range) as answer:
             where = answer.headers.get("Content-Range", "")
             told = re.fullmatch(r"bytes (?:(\d+)-\d+|\*)/(\d+)", where)
             size = int(told[2]) if told else None
-            mark = _mark_of(answer.headers)
-            if answer.status == 416:  # there are no such bytes
-                return _WebAnswer(b"", size or 0, mark, True)
-            answer.raise_for_status()
+            encodings = encodings_of(answer.headers.get("Content-Encoding"))
+            redirect = str(answer.url) if answer.history else ""
+            found = _WebAnswer(b"", size, _mark_of(answer.headers), True, encodings, redirect)
+            if answer.status == 416:
+                if size is not None and size <= start:  # there are no such bytes
+                    return found._replace(encodings=())
+                answer.close()  # the file may be empty, or the server may refuse all ranges
+                return await self._get(start, end, as_range=False)
             if answer.status == 206 and told:
                 if told[1] != str(start):
                     raise ConnectionError(
                         f"the server sent {where} instead of the bytes from {start} on"
                     )
-                return _WebAnswer(await answer.read(), size, mark, True)
+                return found._replace(data=await answer.read())
             length = answer.headers.get("Content-Length", "") if answer.status == 200 else ""
             answer.close()  # the whole file is on its way
-            return _WebAnswer(b"", int(length) if length.isdigit() else None, mark, False)
+            return found._replace(size=int(length) if length.isdigit() else None, in_ranges=False)
 
 
 def _mark_of(info: Mapping[str, Any]) -> int:
@@ -675,10 +814,15 @@ def _missing(path: str) -> InputMissingError:
 
 def _failure(address: str, error: BaseException, storage: Storage, tries: int) -> InputError:
     """The error for a file that cannot be read."""
-    name, status = shown(address), _status(error)
-    said = explained(error, storage)
+    name, status = redact_address(address), _status(error)
+    said = explained(error, storage, address)
     if isinstance(error, FileNotFoundError) or status in (404, 410):
         return InputMissingError(f"no file {name!r}")
+    if s3.is_archived(error):
+        return InputUnreadableError(
+            f"{name!r} is archived, for example in Glacier. Restore it first, as with aws s3api "
+            "restore-object, or pass a pattern that does not match it"
+        )
     denied = isinstance(error, PermissionError) or status in (401, 403)
     if denied or "Credential" in type(error).__name__:
         if address.startswith("hdfs:"):
@@ -698,23 +842,43 @@ def _failure(address: str, error: BaseException, storage: Storage, tries: int) -
             f"cannot read {name!r}: {said}. Correct the address, or its storage_options"
         )
     several = ", after several tries" if tries > 1 else ""
-    failed = InputUnreadableError(
-        f"cannot read {name!r}{several}: {said}. Check the server, then submit the job again"
+    return temporary(
+        f"cannot read {name!r}{several}: {said}. Check the server, then submit the job again", said
     )
-    failed.__cause__ = OSError(errno.EIO, said)  # so that another node can try
-    return failed
+
+
+def temporary(message: str, reason: str = "the store did not answer in full") -> InputError:
+    """Return the error for a failure that can pass. Its cause lets another node try."""
+    error = InputUnreadableError(message)
+    error.__cause__ = OSError(errno.EIO, reason)
+    return error
+
+
+def is_temporary(error: InputError) -> bool:
+    """Whether the error is from :func:`temporary`, so it says nothing about the file."""
+    return isinstance(error.__cause__, OSError)
 
 
 # ---------------------------------------------------------------------- connecting to stores
 
 
-def store_of(address: str, storage: Storage) -> _Store:
+def store_of(address: str, storage: Storage) -> RemoteStore:
     """Connect to an address's store. Raises InputUnreadableError if fsspec cannot do that."""
     scheme = address.partition("://")[0].lower()
     address = f"{scheme}{address[len(scheme) :]}"
+    credentials, name = split_address(address)[1], redact_address(address)
+    if credentials and scheme in S3_SCHEMES:
+        raise InputUnreadableError(
+            f"the address {name!r} cannot contain keys; pass them as storage_options="
+            "{'key': …, 'secret': …}, or set them in the environment of every node"
+        )
+    if re.search("[/?#]", credentials):
+        raise InputUnreadableError(
+            f"the password for {name!r} contains /, ? or #; write them as %2F, %3F and %23"
+        )
     if scheme == "memory":
         raise InputUnreadableError(
-            f"{address!r} is in the memory of this process, which workers cannot read; pass its "
+            f"{name!r} is in the memory of this process, which workers cannot read; pass its "
             "content, such as a list of lines"
         )
     try:
@@ -726,7 +890,7 @@ def store_of(address: str, storage: Storage) -> _Store:
             raise InputUnreadableError(_advice(scheme, address, error)) from None
         failed = error
     else:
-        return (_Web if scheme in _WEB else _Store)(connections, address, storage)
+        return (WebStore if scheme in WEB_SCHEMES else RemoteStore)(connections, address, storage)
     raise _failure(address, failed, storage, tries=1)
 
 
@@ -734,14 +898,13 @@ def _advice(scheme: str, address: str, error: Exception) -> str:
     extra = _EXTRAS.get(scheme)
     what = f"'map-reduce[{extra}]'" if extra else "fsspec"
     more = "" if extra else f", and the package that it needs for {scheme}:// ({error})"
-    return f"to use {shown(address)!r}, run pip install {what} here and on every node{more}"
+    return (
+        f"to use {redact_address(address)!r}, run pip install {what} here and on every node{more}"
+    )
 
 
 def _connections_of(scheme: str, address: str, storage: Storage) -> _Connections:
-    import fsspec
-
-    known = scheme in SCHEMES
-    kind = class_of(scheme) if known else fsspec.get_filesystem_class(scheme)
+    kind = class_of(scheme)
     options = {**kind._get_kwargs_from_urls(address), **_options(storage)}
     surroundings = hash(frozenset(os.environ.items()))
     return _made(scheme, msgspec.json.encode(options), os.getpid(), surroundings)
@@ -754,20 +917,17 @@ def _made(scheme: str, encoded: bytes, process: int, surroundings: int) -> _Conn
 
 
 def _file_system(scheme: str, encoded: bytes) -> Any:
-    import fsspec
-
     options = msgspec.json.decode(encoded)
     if scheme in SCHEMES:
         return file_system(scheme, options, (CONNECT_S_MAX, ANSWER_S_MAX))
-    if scheme in _WEB:
+    if scheme in WEB_SCHEMES:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(None, sock_connect=CONNECT_S_MAX, sock_read=ANSWER_S_MAX)
         given = options.get("client_kwargs", {})
         options["client_kwargs"] = {"timeout": timeout, "auto_decompress": False, **given}
         options["headers"] = {"Accept-Encoding": "identity", **options.get("headers", {})}
-    kind = fsspec.get_filesystem_class(scheme)
-    return kind(**options, skip_instance_cache=True, use_listings_cache=False)
+    return class_of(scheme)(**options, skip_instance_cache=True, use_listings_cache=False)
 
 
 def disconnect() -> None:
@@ -779,63 +939,6 @@ def disconnect() -> None:
 # ---------------------------------------------------------------------- for clients
 
 
-class _FolderError(InputUnreadableError):
-    """The address is that of a folder."""
-
-
-def find(address: str, storage: Storage, of_tables: bool = False) -> list[StoredFile]:
-    """The file at an address, or the files that match it as a pattern.
-
-    ``of_tables``: the address may be that of a folder with the files of a table.
-
-    Raises:
-        InputMissingError, InputUnreadableError: see their names.
-    """
-    store = store_of(address, storage)
-    store.hurries = True
-    if not store.is_pattern():
-        try:
-            found = store.look()
-        except _FolderError as error:
-            if not of_tables:
-                raise InputUnreadableError(str(error)) from None
-            from map_reduce.inputs.tables import of_table
-
-            folder = address.rstrip("/")
-            files = {file.address: file for file in find(f"{folder}/**", storage)}
-            return [files[path] for path in of_table(folder, [*files])]
-        if found is None:
-            raise InputMissingError(f"no file {shown(address)!r}")
-        return [found]
-    exact = None if isinstance(store, _Web) else store.look()
-    matching = [exact] if exact else store.matching()
-    if not matching:
-        listed = "; patterns work only on servers that list their files"
-        deeper = "" if "**" in address else "; for files in subfolders, use **"
-        raise InputMissingError(
-            f"the pattern {shown(address)!r} matches no file"
-            + (listed if isinstance(store, _Web) else deeper)
-        )
-    return matching
-
-
-def look_up(
-    addresses: Mapping[str, Storage], *, of_tables: bool = False
-) -> dict[str, list[StoredFile]]:
-    """:func:`find` for several addresses at once. Errors are returned in place of files."""
-
-    def look(address: str) -> list[StoredFile]:
-        try:
-            return find(address, addresses[address], of_tables)
-        except InputError as error:
-            return [StoredFile(address, None, 0, error=error)]
-
-    if len(addresses) < 2:
-        return {address: look(address) for address in addresses}
-    with ThreadPoolExecutor(AT_ONCE, "map-reduce-look-up") as threads:
-        return dict(zip(addresses, threads.map(look, addresses), strict=True))
-
-
 def fetched(split: FileText) -> OpenFile:
     """Fetch a whole file into a local one without a name, which is deleted when it is closed.
 
@@ -844,14 +947,20 @@ def fetched(split: FileText) -> OpenFile:
     """
     store = store_of(split.storage.address or split.path, split.storage)
     with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
-        size = functools.partial(os.path.getsize, file.name)
-        store.patiently(lambda: store.ask("get_file", store.path, file.name, progress=size))
-        return OpenFile(file.name)
+        encodings = store.download(file.name)
+        if not needs_decoding(encodings, store.address, is_text=kind_of(split.format).is_text):
+            return OpenFile(file.name)
+        with tempfile.NamedTemporaryFile(prefix="map-reduce-") as plain:
+            plain.writelines(decoded(file, encodings, split.path))
+            plain.flush()
+            return OpenFile(plain.name)
 
 
 def pieces_at(address: str) -> Iterator[bytes]:
     """Yield a whole file in pieces. Raises InputError, as :func:`fetched` does."""
-    with fetched(FileText(address, 0, 0, 0, 0, 0, TextFormat())) as file:
+    as_bytes = TextFormat(rows=Rows(kind="bytes"))
+    split = FileText(redact_address(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))
+    with fetched(split) as file:
         while piece := file.read(RANGE_BYTES_MIN):
             yield piece
 
@@ -860,7 +969,12 @@ def pieces_at(address: str) -> Iterator[bytes]:
 
 
 class StoreFile:
-    """Like :class:`~map_reduce.inputs.files.OpenFile`, for a split's file at an address."""
+    """Like :class:`~map_reduce.inputs.files.OpenFile`, for a split's file at an address.
+
+    Attributes:
+        is_encoded: :meth:`check_unchanged` has found a ``Content-Encoding`` that has to be decoded.
+            The listings of S3 do not show it.
+    """
 
     def __init__(self, split: FileText) -> None:
         self._store = store_of(split.storage.address or split.path, split.storage)
@@ -871,6 +985,7 @@ class StoreFile:
         self._size = RANGE_BYTES_MIN
         self._ahead: tuple[int, int, float, _Asked[bytes]] | None = None
         self._unchecked = False
+        self.is_encoded = False
 
     def read(self, size: int = -1, /) -> bytes:
         """Read bytes, fewer only at the end of the split. Raises InputError."""
@@ -944,7 +1059,8 @@ class StoreFile:
             self.read(1)
             self.seek(split.start)
         if self._unchecked:
-            self._store.check(split)
+            found = self._store.check(split)
+            self.is_encoded = found is not None and found.is_encoded(split.format)
             self._unchecked = False
 
     def close(self) -> None:

@@ -32,7 +32,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceError
+from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.inputs.files import packing_of
 from map_reduce.inputs.frames import bad_row_error, rows_of
 from map_reduce.inputs.rows import FoundRecords, Lines, PieceAt, RecordKind, Undecodable
@@ -246,40 +246,6 @@ def columns_of_folders(
             found[name] = int(text) if is_number else text
             if text == _NOTHING:
                 found[name] = None
-    return found
-
-
-def of_table(folder: str, paths: Sequence[str]) -> list[str]:
-    """The paths of the files with a table's rows, among those of all files in its folder.
-
-    Spark and others leave out what begins with an underscore, such as the files of a job that
-    failed.
-
-    Raises:
-        InputMissingError: there are none.
-        InputUnreadableError: some of the files have old rows, and other files say which.
-    """
-    start = len(folder.rstrip("/")) + 1
-    names = {path: path[start:].split("/") for path in paths}
-    for path, parts in names.items():
-        if parts[0] == "_delta_log":
-            raise InputUnreadableError(
-                f"{folder!r} is a Delta table, so its files have deleted rows, too. Install "
-                f"deltalake, and pass Parquet(*DeltaTable({folder!r}).file_uris())"
-            )
-        if parts[0] == "metadata" and path.endswith(".metadata.json"):
-            raise InputUnreadableError(
-                f"{folder!r} is an Iceberg table, so its files have deleted rows, too. Install "
-                "pyiceberg, and pass table.scan().to_arrow()"
-            )
-    found = [
-        path
-        for path, parts in names.items()
-        if path.endswith(".parquet")
-        and not any(part.startswith("_") and "=" not in part for part in parts)
-    ]
-    if not found:
-        raise InputMissingError(f"there is no .parquet file in {folder!r}")
     return found
 
 

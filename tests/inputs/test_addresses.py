@@ -42,6 +42,7 @@ from map_reduce.errors import (
 from map_reduce.inputs import stores
 from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
+from map_reduce.redaction import redact_address
 from map_reduce.workers.reading import batches_of
 
 pytestmark = pytest.mark.long
@@ -536,7 +537,7 @@ def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.Monkey
     ],
 )
 def test_addresses_are_shown_without_passwords_and_queries(address: str, told: str) -> None:
-    assert stores.shown(address) == told
+    assert redact_address(address) == told
 
 
 def test_options_that_cannot_be_sent() -> None:

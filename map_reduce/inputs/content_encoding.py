@@ -1,0 +1,100 @@
+"""Undoes the compression that a store or a web server declares as ``Content-Encoding``.
+
+That compression belongs to the transport, so ``map`` must never see it.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from map_reduce.errors import InputUnreadableError
+from map_reduce.inputs.files import PIECE_BYTES, Stream, unpacked
+
+_ENCODINGS = {"gzip", "deflate", "zstd", "br", "compress"}
+_MAGIC = {"gzip": b"\x1f\x8b", "zstd": b"\x28\xb5\x2f\xfd"}
+_ENDINGS = {"gzip": (".gz", ".tgz"), "zstd": (".zst",), "br": (".br",), "compress": (".Z",)}
+
+
+def encodings_of(header: str | None) -> tuple[str, ...]:
+    """Return the compressions in a header, in the order in which they were applied.
+
+    Other words, such as ``identity`` and ``aws-chunked``, do not change the bytes.
+    """
+    names = (name.strip().lower().removeprefix("x-") for name in (header or "").split(","))
+    return tuple(name for name in names if name in _ENCODINGS)
+
+
+def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> bool:
+    """Whether the bytes of a file must be decoded before its reader gets them.
+
+    Readers of text recognise gzip and zstd themselves. Some servers declare the compression of a
+    file like ``a.gz``, whose own bytes are the compressed ones.
+    """
+    if is_text:
+        return not _MAGIC.keys() >= set(encodings)
+    if len(encodings) == 1 and name.partition("?")[0].endswith(_ENDINGS.get(encodings[0], ())):
+        return False
+    return bool(encodings)
+
+
+def decoded(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
+    """Yield the decoded bytes in pieces. Raises InputUnreadableError if that is not possible."""
+    pieces: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
+    for encoding in reversed(encodings):
+        pieces = _decoded(pieces, encoding, name)
+    return pieces
+
+
+def _decoded(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[bytes]:
+    first = next(pieces, b"")
+    pieces = chain([first], pieces)
+    if not first or not first.startswith(_MAGIC.get(encoding, b"")):
+        yield from pieces  # the store's library has decoded it, or the header is wrong
+    elif encoding in _MAGIC:
+        for _, stream in unpacked(_PieceStream(pieces), encoding, name):
+            while piece := stream.read(PIECE_BYTES):
+                yield piece
+    elif encoding == "deflate":
+        has_header = first[0] & 0x0F == zlib.DEFLATED and int.from_bytes(first[:2], "big") % 31 == 0
+        yield from _inflated(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
+    else:
+        raise InputUnreadableError(
+            f"{name!r} is sent with Content-Encoding: {encoding}, which cannot be decoded; "
+            "download and unpack it, and pass its path"
+        )
+
+
+def _inflated(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[bytes]:
+    inflater = zlib.decompressobj(window_bits)
+    problem = "it is incomplete"
+    try:
+        for piece in pieces:
+            rest = piece
+            while rest and not inflater.eof:
+                if data := inflater.decompress(rest, PIECE_BYTES):
+                    yield data
+                rest = inflater.unconsumed_tail
+        yield inflater.flush()
+    except zlib.error as error:
+        problem = str(error)
+    if not inflater.eof:
+        raise InputUnreadableError(
+            f"{name!r} is sent with Content-Encoding: deflate, but is damaged: {problem}"
+        )
+
+
+class _PieceStream:
+    """A stream of the bytes in some pieces."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        self._held = b""
+
+    def read(self, size: int = -1, /) -> bytes:
+        while (size < 0 or len(self._held) < size) and (piece := next(self._pieces, b"")):
+            self._held += piece
+        end = len(self._held) if size < 0 else size
+        data, self._held = self._held[:end], self._held[end:]
+        return data

@@ -1,0 +1,82 @@
+"""Matches the paths in a store against a pattern, by the same rules as for local files.
+
+Wildcards do not match names that begin with a dot, and ``**`` stands for any number of folders.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+TEMPORARY = "_temporary"
+"""The folder in which Spark and Hadoop keep the output of unfinished and failed tasks."""
+
+
+class PathPattern:
+    """A pattern for the paths below a folder. A path is a sequence of names."""
+
+    def __init__(self, parts: Sequence[str]) -> None:
+        parts = [part for part in parts if part]
+        self._parts = [*parts, "*"] if parts[-1] == "**" else parts
+
+    @property
+    def prefix(self) -> str:
+        """The text with which all matching paths begin."""
+        return re.split(r"[*?\[]", self._parts[0])[0]
+
+    @property
+    def file_name(self) -> str:
+        """The pattern for the last name of a path."""
+        return self._parts[-1]
+
+    def matches(self, path: Sequence[str]) -> bool:
+        """Whether a file with this path matches."""
+        return len(self._parts) in self._positions(path)
+
+    def enters(self, folder: Sequence[str]) -> bool:
+        """Whether files below this folder can match."""
+        return any(at < len(self._parts) for at in self._positions(folder))
+
+    def is_recursive(self, folder: Sequence[str]) -> bool:
+        """Whether files at any depth below this folder can match."""
+        return any(self._parts[at : at + 1] == ["**"] for at in self._positions(folder))
+
+    def _positions(self, path: Sequence[str]) -> set[int]:
+        """Return the numbers of parts that this path can have used up."""
+        positions = self._skipping({0})
+        for name in path:
+            positions = self._skipping(
+                {
+                    at if part == "**" else at + 1
+                    for at, part in enumerate(self._parts)
+                    if at in positions
+                    and fnmatchcase(name, part)
+                    and (part.startswith(".") or not name.startswith("."))
+                }
+            )
+        return positions
+
+    def _skipping(self, positions: set[int]) -> set[int]:
+        """Add the positions after ``**``, which also matches no folder at all."""
+        for at, part in enumerate(self._parts):
+            if part == "**" and at in positions:
+                positions.add(at + 1)
+        return positions
+
+
+def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
+    """Leave out the matches in ``_temporary`` folders that the pattern does not name, and add a
+    warning. They repeat records of the finished files."""
+    named = pattern.split("/").count(TEMPORARY)
+    kept = [
+        path
+        for path in paths
+        if TEMPORARY not in path or path.split("/")[:-1].count(TEMPORARY) <= named
+    ]
+    if len(kept) < len(paths):
+        warnings.append(
+            f"files in {TEMPORARY} folders are left out, because they are the unfinished output "
+            f"of Spark or Hadoop; to read them, write {TEMPORARY} in the pattern"
+        )
+    return kept

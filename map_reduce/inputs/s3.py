@@ -1,0 +1,50 @@
+"""Corrections to the file system of s3fs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from map_reduce.redaction import S3_SCHEMES
+
+VERSION_MARK = "?versionId="
+LITERAL_KEYS = "literal_keys"
+"""The option for a key from a listing, in which :data:`VERSION_MARK` is a part of the name."""
+
+
+class S3Corrections:
+    """A base class that comes before ``S3FileSystem``."""
+
+    protocol = S3_SCHEMES
+    kwargs: dict[str, Any]
+    _call_s3: Any
+    _info: Any
+
+    def __init__(self, *, literal_keys: bool = False, **options: Any) -> None:
+        self._literal_keys = literal_keys
+        super().__init__(**options)
+
+    def split_path(self, path: str) -> tuple[str, str, str | None]:
+        """Return the bucket, the key and the version."""
+        bucket, key, version = super().split_path(path)  # type: ignore[misc]
+        if self._literal_keys and VERSION_MARK in path:
+            return bucket, key.rstrip("/") + path[path.index(VERSION_MARK) :], None
+        return bucket, key, version
+
+    async def _object_info(self, path: str) -> Any:
+        """Like ``info``, which drops the header ``Content-Encoding``."""
+        bucket, key, version = self.split_path(path)
+        if not key:
+            return await self._info(path)
+        where = {"Bucket": bucket, "Key": key} | ({"VersionId": version} if version else {})
+        try:
+            head = await self._call_s3("head_object", self.kwargs, **where)
+        except FileNotFoundError:
+            return await self._info(path)  # it can be a folder
+        return {**head, "type": "file", "size": head["ContentLength"]}
+
+
+def is_archived(error: BaseException) -> bool:
+    """Whether an object cannot be read because it is in Glacier or another archive tier."""
+    response = getattr(error.__cause__, "response", None)
+    code = response.get("Error", {}).get("Code") if isinstance(response, dict) else None
+    return code == "InvalidObjectState" or "not valid for the object's" in str(error)

@@ -1,0 +1,197 @@
+"""Chooses the files of a table among those in a folder, on this machine or in a store.
+
+Delta, Hudi and Iceberg keep files with changed and deleted rows beside the current ones, and only
+their logs say which are which. Folders and patterns that reach into such a table are refused.
+Files that are named in full can be the current ones, so they are refused only if they are certain
+to mix versions.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import unquote
+
+from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.redaction import redact_argument
+
+MAGIC = (b"PAR1", b"ARROW1")
+MAGIC_BYTES = max(map(len, MAGIC))
+
+SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
+"""Files that describe the other files of a table. The first two look like Parquet files."""
+
+_COPY = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
+_DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
+_HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
+_HUDI_FILE = re.compile(r"(.+)_[\d-]+_\d+\.parquet")  # file group, writer, time
+_ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
+
+NAMES_SHOWN = 3
+
+
+def table_files(
+    folder: str,
+    paths: Sequence[str],
+    heads_of: Callable[[list[str]], Iterable[bytes | None]],
+    warnings: list[str],
+) -> list[str]:
+    """Return the files with a table's rows, among all files in its folder.
+
+    Like Spark and pyarrow, this leaves out names that begin with an underscore. Files without the
+    ending ``.parquet`` are recognised by their first bytes.
+
+    Args:
+        heads_of: returns the first bytes of each file, or None if it cannot be read. Such a file is
+            kept, so that the job reports its error.
+        warnings: gets a warning if other files are left out.
+
+    Raises:
+        InputMissingError: there are no such files.
+    """
+    start = len(folder.rstrip("/")) + 1
+    visible = [
+        path
+        for path in paths
+        if not any(name.startswith("_") and "=" not in name for name in path[start:].split("/"))
+    ]
+    others = [path for path in visible if not path.endswith(".parquet")]
+    heads = dict(zip(others, heads_of(others), strict=True))
+    left_out = {
+        path
+        for path, head in heads.items()
+        if _COPY.search(path) or not (head is None or head.startswith(MAGIC))
+    }
+    found = [path for path in visible if path not in left_out]
+    name = redact_argument(folder)
+    if not found:
+        raise InputMissingError(
+            f"there is no .parquet file in {name!r}, and no other Parquet or Arrow file"
+        )
+    if with_data := sorted(path[start:] for path in left_out if heads[path] != b""):
+        names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
+        more = len(with_data) - NAMES_SHOWN
+        warnings.append(
+            f"files in {name!r} are left out, because they are backups, unfinished, or neither "
+            f"Parquet nor Arrow: {names}{f' and {more:,} more' if more > 0 else ''}. To choose the "
+            "files yourself, pass a pattern"
+        )
+    return found
+
+
+def refuse_versioned_tables(
+    paths: Iterable[str], names_in: Callable[[list[str]], Iterable[Sequence[str] | None]]
+) -> None:
+    """Check that no file belongs to a Delta, Hudi or Iceberg table.
+
+    Args:
+        paths: absolute paths, or addresses without queries.
+        names_in: returns the names in each folder, or None if there is no such folder.
+
+    Raises:
+        InputUnreadableError: a file belongs to such a table.
+    """
+    folders = {path.rpartition("/")[0] for path in paths}
+    parents = {parent for folder in folders for parent in _up_from(folder)}
+    logs = [
+        f"{parent}/{log}"
+        for parent in sorted(parents)
+        for log in ("metadata", "_delta_log", ".hoodie")
+    ]
+    for path, names in zip(logs, names_in(logs), strict=True):
+        if names is None:
+            continue
+        root, _, log = path.rpartition("/")
+        table = repr(redact_argument(root))
+        if log == "metadata":
+            versions = [*filter(_ICEBERG_LOG.fullmatch, names)]
+            is_numbered = any(re.match(r"v?\d", name) for name in versions)
+            if is_numbered or (versions and f"{root}/data" in parents):
+                raise _refusal(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
+        elif log == "_delta_log":
+            if not names or any(map(_DELTA_LOG.fullmatch, names)):
+                raise _delta_refusal(table)
+        elif not names or any(map(_HUDI_LOG.fullmatch, names)):
+            raise _hudi_refusal(table)
+
+
+def refuse_mixed_versions(paths: Iterable[str]) -> None:
+    """Check that local files, such as those of a pattern that a shell has expanded, are not from
+    different versions of a Delta or Hudi table.
+
+    Raises:
+        InputUnreadableError: they are.
+    """
+    files = set(map(os.path.realpath, paths))
+    if len(files) < 2:
+        return
+    folders = {os.path.dirname(file) for file in files}
+    for root in sorted({parent for folder in folders for parent in _up_from(folder)}):
+        if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
+            raise _delta_refusal(repr(root))
+        if os.path.isdir(f"{root}/.hoodie"):
+            inside = (file for file in files if file.startswith(f"{root}/"))
+            groups = [found[1] for found in map(_HUDI_FILE.fullmatch, inside) if found]
+            if len(set(groups)) < len(groups):
+                raise _hudi_refusal(repr(root))
+
+
+def _are_one_delta_version(root: str, files: set[str]) -> bool:
+    """Whether the commits in the log allow a version of the table that has all of these files."""
+    commits = [
+        _changes(commit, root, files)
+        for commit in sorted(Path(root).glob("_delta_log/*.json"))
+        if commit.stem.isdigit()
+    ]
+    first_changes = {
+        file: is_added for commit in commits[::-1] for file, is_added in commit.items()
+    }
+    absent = {file for file, is_added in first_changes.items() if is_added}
+    for commit in commits:
+        if not absent:
+            break
+        absent = {file for file in absent | commit.keys() if not commit.get(file)}
+    return not absent
+
+
+def _changes(commit: Path, root: str, files: set[str]) -> dict[str, bool]:
+    """Return which of the files a commit adds (True) or removes (False)."""
+    try:
+        actions = [json.loads(line) for line in commit.read_bytes().splitlines() if line.strip()]
+    except (OSError, ValueError) as error:
+        raise InputUnreadableError(
+            f"cannot read {str(commit)!r}, which says which files of the Delta table are current: "
+            f"{error}"
+        ) from error
+    changes = {
+        os.path.join(root, unquote(action[kind]["path"])): kind == "add"
+        for kind in ("remove", "add")  # a commit can remove a file and add it again
+        for action in actions
+        if action.get(kind)
+    }
+    return {file: is_added for file, is_added in changes.items() if file in files}
+
+
+def _up_from(folder: str) -> Iterator[str]:
+    """Yield a folder and its parents, up to the root or the host."""
+    yield folder
+    while "/" in folder and not (folder := folder.rpartition("/")[0]).endswith(":/"):
+        yield folder
+
+
+def _delta_refusal(table: str) -> InputUnreadableError:
+    return _refusal(table, "a Delta", "deltalake", f"Parquet(*DeltaTable({table}).file_uris())")
+
+
+def _hudi_refusal(table: str) -> InputUnreadableError:
+    return _refusal(table, "a Hudi", "hudi", "the rows of the table's latest snapshot")
+
+
+def _refusal(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
+    return InputUnreadableError(
+        f"{table} is {kind} table, so its files have deleted rows, too. Install {package}, and "
+        f"pass {rows}"
+    )

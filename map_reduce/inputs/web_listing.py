@@ -1,0 +1,126 @@
+"""Reads the links of a web page that lists a folder. This module sends no requests."""
+
+from __future__ import annotations
+
+import re
+from html.parser import HTMLParser
+from urllib.parse import SplitResult, parse_qsl, unquote, urljoin, urlsplit
+
+from map_reduce.tuples import NamedTuple
+
+_ADDRESS_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
+_OTHER_SCHEME = re.compile(r"(?i)(mailto|javascript|tel|data|magnet|about):|\w+://")
+_NEXT_TEXT = re.compile(r"(?i)(next|more|older|load more|show more)( \w+)?\W*|[>›»→]+")
+_NUMBERED_PAGE = re.compile(r"/(page/\d+/?|index[-_]?\d*\.html?)$")
+_PAGE_PARAMETER = re.compile(
+    r"(?i)p|pg|.*page(.?(no|num|number|token))?|offset|start|skip|from|after|next|marker|cursor"
+    r"|continuation.*"
+)
+
+
+class PageLinks(NamedTuple):
+    """The absolute links of a page, without fragments."""
+
+    entries: list[str]
+    pages: list[str]
+    """Further pages of the same listing."""
+
+
+class _Link(NamedTuple):
+    target: str
+    is_next: bool
+    text: list[str]
+
+
+class _LinkParser(HTMLParser):
+    def __init__(self) -> None:
+        super().__init__()
+        self.base = ""
+        self.links: list[_Link] = []
+        self._text: list[str] | None = None  # of the open link
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        attributes = dict(attrs)
+        target = (attributes.get("href") or "").strip()
+        is_next = "next" in (attributes.get("rel") or "").lower().split()
+        if tag == "base":
+            self.base = self.base or target
+        elif target and (tag in ("a", "area") or is_next):
+            self.links.append(_Link(target, is_next, []))
+            self._text = self.links[-1].text if tag == "a" else None
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag == "a":
+            self._text = None
+
+    def handle_data(self, data: str) -> None:
+        if self._text is not None:
+            self._text.append(data)
+        else:
+            self.links += [_Link(found, False, []) for found in _ADDRESS_IN_TEXT.findall(data)]
+
+
+def links_of(page: str, address: str) -> PageLinks:
+    """Return the links in the HTML of a page at this address."""
+    parser = _LinkParser()
+    parser.feed(page)
+    parser.close()
+    base, here = urljoin(address, parser.base), urlsplit(address)
+    links = PageLinks([], [])
+    for link in parser.links:
+        target = link.target
+        if not re.match("(?i)https?://", target):
+            if _OTHER_SCHEME.match(target):
+                continue
+            if re.match("[^/?#]*:", target):  # a name with a colon
+                target = f"./{target}"
+        try:
+            url = urlsplit(urljoin(base, target))._replace(fragment="")
+            is_page = _is_page(link, url, here)
+        except ValueError:  # no valid address, so it is no file in this folder
+            continue
+        (links.pages if is_page else links.entries).append(url.geturl())
+    return links
+
+
+def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
+    if _server(url) != _server(here):
+        return False
+    names, own = _names(url), _names(here)
+    is_same_folder = names == own or (names == own[:-1] and not here.path.endswith("/"))
+    parameters = [name for name, _ in parse_qsl(url.query)] if is_same_folder else []
+    if link.is_next or any(map(_PAGE_PARAMETER.fullmatch, parameters)):
+        return True
+    text = " ".join("".join(link.text).split())
+    if text.isdigit() and _NUMBERED_PAGE.search(url.path):
+        return True
+    is_name = text.rstrip("/") in names[-1:]
+    can_be_page = is_same_folder or url.path.endswith(("/", ".html", ".htm", ".php"))
+    return can_be_page and not is_name and _NEXT_TEXT.fullmatch(text) is not None
+
+
+def path_below(folder: str, link: str) -> tuple[str, ...] | None:
+    """Return the unescaped names that lead from a folder to a link; None if it is elsewhere."""
+    top, url = urlsplit(folder), urlsplit(link)
+    start, names = _names(top), _names(url)
+    if _server(top) != _server(url) or names[: len(start)] != start:
+        return None
+    return names[len(start) :]
+
+
+def with_credentials(link: str, address: str) -> str:
+    """Give a link the user and password of an address on the same server, if the link is
+    encrypted at least as well."""
+    url, own = urlsplit(link), urlsplit(address)
+    credentials, at, _ = own.netloc.rpartition("@")
+    if "@" in url.netloc or _server(url) != _server(own) or url.scheme not in (own.scheme, "https"):
+        return link
+    return url._replace(netloc=f"{credentials}{at}{url.netloc}").geturl()
+
+
+def _server(url: SplitResult) -> tuple[str | None, int | None]:
+    return url.hostname, None if url.port in (80, 443) else url.port
+
+
+def _names(url: SplitResult) -> tuple[str, ...]:
+    return tuple(unquote(name, errors="surrogateescape") for name in url.path.split("/") if name)

@@ -1,0 +1,462 @@
+"""Which files an input has: none is left out in silence, and none is read twice."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+pytest.importorskip("moto", reason="of the extra test")
+
+import pyarrow as pa
+from loopback_only import loopback_only
+from pyarrow import feather, parquet
+from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
+
+from map_reduce.client.inputs import FileInput, read_input, read_inputs
+from map_reduce.client.text import TextBlock, file_blocks, file_plan
+from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.job import Csv, Files, Parquet, WholeFiles
+from map_reduce.workers.reading import batches_of
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
+
+
+class ScriptedServer(WebServer):
+    """Also gives ``answers``: a status, a body and headers for a path with its query."""
+
+    def renew(self) -> None:
+        super().renew()
+        self.answers: dict[str, tuple[int, bytes, dict[str, str]]] = {}
+        self.refuses_ranges = False
+
+    def answer(self, request: BaseHTTPRequestHandler) -> None:
+        if self.refuses_ranges and "Range" in request.headers:
+            return self._send(request, 416, b"")
+        if request.path[1:] in self.answers:
+            return self._send(request, *self.answers[request.path[1:]])
+        return super().answer(request)
+
+    def page(self, path: str, html: str, **headers: str) -> None:
+        self.answers[path] = 200, html.encode(), {"Content-Type": "text/html", **headers}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def servers() -> Iterator[tuple[ScriptedServer, S3Server]]:
+    with loopback_only(), nothing_kept(), web_server(ScriptedServer) as web, s3_server() as s3:
+        yield web, s3
+
+
+@pytest.fixture
+def web(servers: tuple[ScriptedServer, S3Server]) -> ScriptedServer:
+    servers[0].renew()
+    return servers[0]
+
+
+class Place(NamedTuple):
+    """An empty folder, on the disk or on a server."""
+
+    root: str
+    put: Callable[..., Any]
+    options: dict[str, Any] | None = None
+
+    def read(self, kind: type[Files], *paths: str, **how: Any) -> list[Any]:
+        whole = (f"{self.root}/{path}" for path in paths)
+        return values(kind(*whole, storage_options=self.options, **how))
+
+
+@pytest.fixture
+def bucket(servers: tuple[ScriptedServer, S3Server], tmp_path: Path) -> Place:
+    s3 = servers[1]
+
+    def put(name: str, data: bytes, **how: str) -> None:
+        key = f"{tmp_path.name}/{name}"
+        s3.files.call_s3("put_object", Bucket="books", Key=key, Body=data, **how)
+
+    return Place(f"s3://books/{tmp_path.name}", put, s3.options)
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Place:
+    def put(name: str, data: bytes) -> None:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(data)
+
+    return Place(str(tmp_path), put)
+
+
+@pytest.fixture
+def site(web: ScriptedServer) -> Place:
+    return Place(web.address("top"), lambda name, data: web.files.update({f"top/{name}": data}))
+
+
+@pytest.fixture(params=["disk", "bucket", "site"])
+def anywhere(request: pytest.FixtureRequest) -> Place:
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(params=["disk", "bucket"])
+def with_folders(request: pytest.FixtureRequest) -> Place:
+    return request.getfixturevalue(request.param)
+
+
+def values(data: Any) -> list[Any]:
+    """The records that map would get."""
+    files = read_input(data)
+    assert isinstance(files, FileInput)
+    if files.pipes:
+        blocks = [block for block in file_blocks(files, 2) if isinstance(block, TextBlock)]
+        return [value for block in blocks for _, value, *_ in block.records(1 << 20)]
+    splits = file_plan(files, 2).splits
+    return [value for split in splits for part in batches_of(split, None) for value in part.values]
+
+
+def table(number: int, write: Any = parquet.write_table) -> bytes:
+    file = io.BytesIO()
+    write(pa.table({"n": [number]}), file)
+    return file.getvalue()
+
+
+def numbers(rows: list[dict[str, int]]) -> list[int]:
+    return sorted(row["n"] for row in rows)
+
+
+# ---------------------------------------------------------------------- tables
+
+
+def test_a_table_has_files_with_any_ending(with_folders: Place) -> None:
+    for number, name in enumerate(["a.parquet", "000000_0", "b.parq", "x=1/c.PARQUET"]):
+        with_folders.put(f"t/{name}", table(number))
+    with_folders.put("t/d.feather", table(4, feather.write_feather))
+    for name in ("_metadata", "_temporary/0/e.parquet", ".staging/f.parquet", ".a.parquet.crc"):
+        with_folders.put(f"t/{name}", table(99))
+    with_folders.put("t/x=1_$folder$", b"")
+    assert numbers(with_folders.read(Parquet, "t")) == [0, 1, 2, 3, 4]
+
+
+def test_other_files_of_a_table_are_named_in_a_warning(with_folders: Place) -> None:
+    with_folders.put("t/a.parquet", table(1))
+    with_folders.put("t/a.parquet.bak", table(1))
+    with_folders.put("t/notes.md", b"about this table")
+    with pytest.warns(UserWarning, match=r"left out, .*: 'a.parquet.bak', 'notes.md'\."):
+        assert numbers(with_folders.read(Parquet, "t/")) == [1]
+
+
+@pytest.mark.parametrize(
+    ("log", "kind"),
+    [
+        ("_delta_log/00000000000000000000.json", "Delta"),
+        (".hoodie/hoodie.properties", "Hudi"),
+        ("metadata/v2.metadata.json", "Iceberg"),
+    ],
+)
+def test_no_folder_or_pattern_reaches_into_a_versioned_table(
+    anywhere: Place, log: str, kind: str
+) -> None:
+    anywhere.put(f"lake/t/{log}", b"{}")
+    anywhere.put("lake/t/data/y=1/old.parquet", table(1))
+    anywhere.put("lake/t/data/y=1/new.parquet", table(2))
+    anywhere.put("lake/plain/a.parquet", table(3))
+    paths = ["lake/t/data/y=1/*", "lake/**/*.parquet", "lake/*/data/*/*.parquet", "l*/t/data/**"]
+    if not anywhere.root.startswith("http"):
+        paths += ["lake", "lake/t", "lake/t/data/y=1/"]
+    for path in paths:
+        with pytest.raises(InputUnreadableError, match=f"lake/t' is an? {kind} table"):
+            anywhere.read(Parquet, path)
+    assert numbers(anywhere.read(Parquet, "lake/t/data/y=1/new.parquet")) == [2]
+    assert numbers(anywhere.read(Parquet, "lake/*/*.parquet")) == [3]
+
+
+def test_links_and_relative_paths_into_a_versioned_table(
+    disk: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk.put("t/_delta_log/0.json", b"{}")
+    disk.put("t/y=1/a.parquet", table(1))
+    (tmp_path / "latest").symlink_to("t/y=1")
+    (tmp_path / "a.parquet").symlink_to("t/y=1/a.parquet")
+    monkeypatch.chdir(tmp_path / "t/y=1")
+    for path in (".", "*.parquet", "../../latest", "../../*.parquet"):
+        with pytest.raises(InputUnreadableError, match="is a Delta table"):
+            read_input(Parquet(path))
+
+
+def test_named_files_must_be_of_one_version(disk: Place) -> None:
+    for number, name in enumerate(["kept", "o ld", "new", "before"]):
+        disk.put(f"delta/{name}", table(number))
+    disk.put("delta/_delta_log/07.json", b'{"add":{"path":"kept"}}\n{"add":{"path":"o%20ld"}}\n')
+    disk.put("delta/_delta_log/08.json", b'{"add":{"path":"new"}}\n{"remove":{"path":"o%20ld"}}')
+    assert numbers(disk.read(Parquet, "delta/kept", "delta/new", "delta/before")) == [0, 2, 3]
+    assert numbers(disk.read(Parquet, "delta/kept", "delta/o ld")) == [0, 1]
+    with pytest.raises(InputUnreadableError, match="is a Delta table"):
+        disk.read(Parquet, "delta/o ld", "delta/new")
+    disk.put("hudi/.hoodie/hoodie.properties", b"")
+    names = [f"hudi/{name}.parquet" for name in ("a-0_0-1-0_10", "a-0_0-2-0_11", "b-0_0-1-0_10")]
+    for number, name in enumerate(names):
+        disk.put(name, table(number))
+    assert numbers(disk.read(Parquet, *names[1:])) == [1, 2]
+    with pytest.raises(InputUnreadableError, match="is a Hudi table"):
+        disk.read(Parquet, *names)
+
+
+def test_a_pattern_of_tables_leaves_out_summaries(anywhere: Place) -> None:
+    for name in ("a.parquet", "_metadata", "_common_metadata"):
+        anywhere.put(name, table(1))
+    assert numbers(anywhere.read(Parquet, "*")) == [1]
+
+
+# ---------------------------------------------------------------------- patterns
+
+
+def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -> None:
+    for name in ("a", "sub/b", ".tmp/c", "sub/.git/d", "_temporary/0/a"):
+        anywhere.put(f"{name}.csv", f"name\n{name}\n".encode())
+    with pytest.warns(UserWarning, match="_temporary folders are left out"):
+        assert anywhere.read(Csv, "**/*.csv") == [{"name": "a"}, {"name": "sub/b"}]
+    assert anywhere.read(Csv, "*/*.csv") == [{"name": "sub/b"}]
+    assert anywhere.read(Csv, ".*/*.csv") == [{"name": ".tmp/c"}]
+    assert anywhere.read(Csv, "_temporary/**") == [{"name": "_temporary/0/a"}]
+
+
+def test_patterns_that_overlap_read_a_file_once(anywhere: Place) -> None:
+    for name in ("a.log", "a.txt", "b.log"):
+        anywhere.put(name, name.encode())
+    assert anywhere.read(Files, "*.log", "a*") == ["a.log", "b.log", "a.txt"]
+    assert anywhere.read(Files, "*.log", "a.log") == ["b.log", "a.log"]
+    assert anywhere.read(Files, "a.log", "a.log") == ["a.log", "a.log"]
+    assert anywhere.read(Files, "b*", "b*") == ["b.log", "b.log"]
+
+
+def test_a_table_and_its_partition_are_read_once(with_folders: Place) -> None:
+    with_folders.put("t/y=1/a.parquet", table(1))
+    with_folders.put("t/y=2/a.parquet", table(2))
+    assert numbers(with_folders.read(Parquet, "t", "t/y=1")) == [1, 2]
+
+
+def test_a_pattern_at_the_top_of_another_file_system(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "a.zip", "w") as archive:
+        archive.writestr("a.txt", "a")
+        archive.writestr("sub/b.txt", "b")
+    assert values(Files("zip://**/*.txt", storage_options={"fo": f"{tmp_path}/a.zip"})) == [
+        "a",
+        "b",
+    ]
+
+
+# ---------------------------------------------------------------------- S3
+
+
+def test_a_key_that_is_also_a_prefix(bucket: Place) -> None:
+    for name in ("d/a", "d/a/b", "d/c"):
+        bucket.put(name, name.encode())
+    bucket.put("d/", b"")
+    assert bucket.read(Files, "d/**") == ["d/a", "d/a/b", "d/c"]
+    assert bucket.read(Files, "d/*") == bucket.read(Files, "*/?") == ["d/a", "d/c"]
+    assert bucket.read(Files, "d/*/*") == ["d/a/b"]
+    assert bucket.read(Files, "d/a*") == bucket.read(Files, "d/a") == ["d/a"]
+
+
+def test_an_empty_key_that_marks_a_folder(bucket: Place) -> None:
+    bucket.put("t", b"")
+    bucket.put("t/a.parquet", table(1))
+    bucket.put("empty", b"")
+    assert numbers(bucket.read(Parquet, "t")) == [1]
+    with pytest.raises(InputUnreadableError, match="is a folder"):
+        bucket.read(Files, "t")
+    assert bucket.read(Files, "empty") == []
+
+
+def test_listed_keys_are_taken_literally(bucket: Place) -> None:
+    names = ["a", "a?versionId=7", "b[1]*#", "c?versionId=8"]
+    for name in names:
+        bucket.put(name, name.encode())
+    assert bucket.read(Files, "*") == names
+
+
+def test_an_address_can_name_a_version(servers: tuple[ScriptedServer, S3Server]) -> None:
+    s3 = servers[1]
+    s3.files.mkdir("versions")
+    s3.files.make_bucket_versioned("versions")
+    old = s3.files.call_s3("put_object", Bucket="versions", Key="a", Body=b"old")["VersionId"]
+    s3.files.call_s3("put_object", Bucket="versions", Key="a", Body=b"newer")
+    assert values(Files(f"s3://versions/a?versionId={old}", storage_options=s3.options)) == ["old"]
+
+
+def test_an_archived_object_has_to_be_restored(bucket: Place) -> None:
+    bucket.put("a.txt", b"x", StorageClass="GLACIER")
+    with pytest.raises(InputUnreadableError, match=r"a.txt' is archived.* Restore it"):
+        bucket.read(Files, "a.txt")
+
+
+def test_the_old_scheme_s3n(bucket: Place) -> None:
+    bucket.put("a.txt", b"x")
+    old = bucket._replace(root=bucket.root.replace("s3:", "s3n:"))
+    assert old.read(Files, "a.txt") == old.read(Files, "*.txt") == ["x"]
+
+
+# ---------------------------------------------------------------------- Content-Encoding
+
+
+def raw_deflate(data: bytes) -> bytes:
+    return zlib.compress(data)[2:-4]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "pack"),
+    [
+        ("gzip", gzip.compress),
+        ("deflate", zlib.compress),
+        ("deflate", raw_deflate),
+        ("deflate, gzip", lambda data: gzip.compress(zlib.compress(data))),
+        ("identity", bytes),
+    ],
+    ids=["gzip", "deflate", "raw", "both", "identity"],
+)
+def test_content_encoding_is_decoded(
+    web: ScriptedServer, site: Place, bucket: Place, encoding: str, pack: Any
+) -> None:
+    text = b"one\ntwo\n"
+    for name, data in (("a.txt", text), ("b.parquet", table(5))):
+        web.answers[f"top/{name}"] = 200, pack(data), {"Content-Encoding": encoding}
+        bucket.put(name, pack(data), ContentEncoding=encoding)
+    listing = b'<a href="a.txt">a</a><a href="b.parquet">b</a>'
+    web.answers["top/"] = 200, pack(listing), {"Content-Encoding": encoding}
+    for place in (site, bucket):
+        for name in ("a.txt", "*.txt"):
+            assert place.read(WholeFiles, name, binary=True) == [text]
+            assert place.read(Files, name) == ["one", "two"]
+        assert numbers(place.read(Parquet, "*.parquet")) == [5]
+
+
+def test_a_gz_file_keeps_its_own_bytes(bucket: Place) -> None:
+    packed = gzip.compress(b"x")
+    bucket.put("a.gz", packed, ContentEncoding="gzip")
+    assert bucket.read(WholeFiles, "a.gz", binary=True) == [packed]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "problem"), [("br", "br, which cannot be decoded"), ("deflate", "is damaged")]
+)
+def test_content_that_cannot_be_decoded(web: ScriptedServer, encoding: str, problem: str) -> None:
+    web.answers["a"] = 200, zlib.compress(bytes(range(200)))[:50], {"Content-Encoding": encoding}
+    with pytest.raises(InputUnreadableError, match=problem):
+        values(WholeFiles(web.address("a"), binary=True))
+
+
+# ---------------------------------------------------------------------- web servers
+
+
+def test_status_416_does_not_mean_an_empty_file(web: ScriptedServer) -> None:
+    web.files |= {"a.txt": b"x\ny", "empty.txt": b""}
+    assert values(web.address("empty.txt")) == []
+    web.refuses_ranges = True
+    assert values(web.address("a.txt")) == ["x", "y"]
+    assert values(web.address("empty.txt")) == []
+
+
+def test_every_form_of_link(web: ScriptedServer) -> None:
+    links = {
+        "10:00.log": '<a href="./10:00.log">',
+        "at11:00.log": '<a href="at11:00.log">',
+        "absolute.log": '<a href="/logs/absolute.log">',
+        "full.log": f'<a href="{web.address("logs/full.log")}">',
+        "host.log": f'<a href="//{web.host}/logs/host.log">',
+        "up.log": '<a href="../logs/up.log">',
+        "a%20b.log": '<a href="a%20b.log"><a href="a b.log">',
+        "dot.log": '<a href="dot%2Elog">',
+        "a&b.log": '<a href="a&amp;b.log"><a href="a&#38;b.log">',
+        "it's.log": '<a href="it\'s.log">',
+        "single.log": "<a href='single.log'>",
+        "bare.log": "<A\nclass=x Href = bare.log>",
+        "httpd.log": '<a href="httpd.log">',
+        "query.log": '<a href="query.log?download=1">',
+        "arrow.log": '<a href="arrow.log">&rarr;',
+        "part.log": '<a href="part.log#top">',
+        "twice.log": '<a href="twice.log?view"><a href="twice.log"><a href="/logs/twice.log">',
+    }
+    others = '<a href="?C=N;O=D"><a href="../"><a href="mailto:a.log"><!-- <a href="old.log"> -->'
+    web.page("logs/", "</a>".join([*links.values(), others]))
+    web.files |= {f"logs/{name}": name.encode() for name in links}
+    web.answers["logs/twice.log?view"] = 200, b"<html>", {}
+    for pattern in ("logs/*.log", "logs/*", "logs/**"):
+        assert sorted(values(web.address(pattern))) == sorted(links)
+
+
+@pytest.mark.parametrize(
+    ("link", "second"),
+    [
+        ('<a href="?page=2">2</a>', "logs/?page=2"),
+        ('<link rel="next" href="?x=2">', "logs/?x=2"),
+        ('<a href="index2.html">Next &raquo;</a>', "logs/index2.html"),
+        ('<a href="index-2.html">2</a>', "logs/index-2.html"),
+        ("", "logs/?y=2"),
+    ],
+)
+def test_a_listing_of_several_pages(web: ScriptedServer, link: str, second: str) -> None:
+    headers = {} if link else {"Link": f'</{second}>; rel="next"'}
+    web.page("logs/", f'<a href="a">a</a>{link}', **headers)
+    web.page(second, '<a href="b">b</a><a href="a">a</a><a href="./?page=3">3</a>')
+    web.page("logs/?page=3", '<a href="next">next</a><a href="?page=3">3</a>')
+    web.files |= {f"logs/{name}": name.encode() for name in ("a", "b", "next")}
+    assert values(web.address("logs/*")) == ["a", "b", "next"]
+    web.answers["logs/?page=3"] = 404, b"", {}
+    with pytest.raises(InputUnreadableError, match="a page of the list of files is missing"):
+        values(web.address("logs/*"))
+
+
+def test_folders_without_a_slash_and_redirects_to_other_matches(web: ScriptedServer) -> None:
+    web.page("logs/", '<a href="a.log"></a><a href="sub"></a><a href="latest.log"></a>')
+    web.files |= {"logs/a.log": b"a", "logs/sub/b.log": b"b"}
+    web.redirects["logs/latest.log"] = "/logs/a.log"
+    assert values(web.address("logs/**/*.log")) == ["a", "b"]
+    assert values(web.address("logs/*")) == ["a"]
+
+
+def test_a_listing_that_has_moved_or_has_a_base(web: ScriptedServer) -> None:
+    web.files["v2/a.log"] = b"a"
+    web.redirects["latest/"] = "/v2/"
+    assert values(web.address("latest/*.log")) == ["a"]
+    web.page("v2/", '<base href="/"><a href="v2/a.log">')
+    assert values(web.address("v2/*.log")) == ["a"]
+
+
+def test_links_get_the_credentials_of_the_pattern(web: ScriptedServer) -> None:
+    web.page("logs/?token=t", f'<a href="{web.address("logs/a.log")}">')
+    web.answers["logs/a.log?token=t"] = 200, b"a", {}
+    pattern = f"http://ann:word@{web.host}/logs/*.log?token=t"  # pragma: allowlist secret
+    assert values(pattern) == ["a"]
+    assert read_input(pattern).paths == (pattern.replace("*", "a"),)
+
+
+def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
+    web.files["logs/a.log"] = b"a"
+    web.page("logs/", '<a href="a.log"></a><a href="/old/b.log"></a><a href="closed/"></a>')
+    web.answers["logs/closed/"] = 403, b"", {}
+    with pytest.warns(UserWarning, match="left out") as caught:
+        assert values(web.address("logs/**/*.log")) == ["a"]
+    elsewhere, closed = (str(one.message) for one in caught if one.category is UserWarning)
+    assert "/old/b.log" in elsewhere
+    assert "no access to" in closed
+    web.page("logs/", '<a href="a.log?day=1"></a><a href="a.log?day=2"></a>')
+    with pytest.raises(InputUnreadableError, match="differ in their query"):
+        values(web.address("logs/*.log"))
+    with pytest.raises(InputMissingError, match="matches no file"):
+        values(web.address("none/*.log"))
+
+
+def test_different_addresses_have_different_names(web: ScriptedServer) -> None:
+    web.files["export"] = b"x"
+    addresses = [web.address(f"export{query}") for query in ("", "?day=1", "?day=2")]
+    addresses += [f"http://{user}:word@{web.host}/export" for user in ("ann", "bob")]
+    inputs: Any = read_inputs([Files(*addresses[:2]), *map(Files, addresses[2:])])
+    names = [files.name_of(path) for files in inputs for path in files.paths]
+    assert len(set(names)) == len(addresses)
+    assert not any("day" in name or "word" in name for name in names)
+    alone: Any = read_input(addresses[2])
+    assert alone.name_of(addresses[2]) == names[2]
