@@ -30,13 +30,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from map_reduce._version import VERSION
 from map_reduce.errors import ConfigError, MapError, MapReduceError, ReduceError, did_you_mean
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.flags import StoreOnce
 from map_reduce.formats import BY_TASKS, FORMATS, split_format
+from map_reduce.redaction import redact_links
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -101,6 +102,9 @@ class _Parser(argparse.ArgumentParser):
         added = super().add_subparsers(**details)
         self._commands = added.choices
         return added
+
+    def error(self, message: str) -> NoReturn:
+        super().error(redact_links(message))
 
     def check(self, arguments: Sequence[str]) -> None:
         """Exit with a hint if a command or flag looks like a known one; argparse reports all other

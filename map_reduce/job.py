@@ -14,6 +14,7 @@ from map_reduce import files
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
 from map_reduce.formats import BY_TASKS, check_format
+from map_reduce.redaction import redact_links
 
 __all__ = ["Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
@@ -228,3 +229,5 @@ class Job(msgspec.Struct, frozen=True):
         if not self.name:
             name = getattr(self.map, "__qualname__", type(self.map).__name__)
             force_setattr(self, "name", name)
+        elif isinstance(self.name, str):
+            force_setattr(self, "name", redact_links(self.name))

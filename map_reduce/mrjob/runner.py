@@ -58,6 +58,7 @@ from map_reduce.mrjob.tasks import (
     unbundled,
     uri_of,
 )
+from map_reduce.redaction import public_name
 
 if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
@@ -271,7 +272,8 @@ class MRJobRunner:
             if server.runs_here and not any(map(is_address, paths)):
                 return dict(enumerate(paths)), whole
             return WholeFiles(*paths, binary=True), whole
-        order = {uri_of(path): number for number, path in enumerate(paths)}
+        names = (public_name(path) if is_address(path) else uri_of(path) for path in paths)
+        order = {name: number for number, name in enumerate(names)}
         return Files(*paths, errors="surrogateescape"), StepFunction(program, plan, FileRun, order)
 
     def _paths(self) -> list[str]:

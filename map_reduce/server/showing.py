@@ -39,6 +39,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.redaction import redact_arguments
 
 log = Log(__name__)
 
@@ -200,7 +201,8 @@ def command_here() -> str:
 
 
 def _in_shell(words: list[str]) -> str:
-    """Return these words as a command."""
+    """Return these words as a command, without secrets."""
+    words = redact_arguments(words)
     if all(words) and PLAIN.issuperset("".join(words)):
         return " ".join(words)
     import shlex  # late: few commands need it

@@ -48,6 +48,7 @@ from map_reduce.errors import (
 from map_reduce.late import Late
 from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, StartAttempt, Suspect
 from map_reduce.pickling import HERE, PROTOCOL
+from map_reduce.redaction import redact
 from map_reduce.tuples import NamedTuple
 
 TYPE_CHECKING = False  # as in ``environment.py``
@@ -322,8 +323,8 @@ def shown(value: Any) -> str:
 
 
 def sendable(text: str) -> str:
-    """Replace lone surrogates, which occur in file names that are not UTF-8."""
-    return text.encode("utf-8", "backslashreplace").decode()
+    """Remove secrets, and replace lone surrogates, which occur in names that are not UTF-8."""
+    return redact(text).encode("utf-8", "backslashreplace").decode()
 
 
 def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
@@ -433,7 +434,7 @@ class AttemptPosition(NamedTuple):
         noted = self.noted
         if noted is None:
             return None
-        bad = BadRecord(noted.where, noted.record, error)
+        bad = BadRecord(sendable(noted.where), sendable(noted.record), error)
         return Suspect(noted.phase, noted.position, bad, cause, sure)
 
 
