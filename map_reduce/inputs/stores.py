@@ -545,8 +545,8 @@ class RemoteStore:
 
         what = "find" if prefix is not None and self._scheme in OBJECT_STORES else "ls"
         named: dict[str, Any] = {"prefix": prefix} if prefix and what == "find" else {}
-        if type(self.files).ls is AbstractFileSystem.ls:  # it can only match patterns itself
-            what, folder = "glob", self.path
+        if not self._has_coroutines and type(self.files).ls is AbstractFileSystem.ls:
+            what, folder = "glob", self.path  # it can match patterns, but not list folders
         found = self.patiently(
             lambda: self.ask(what, folder or "/", detail=True, seconds=LIST_S_MAX, **named),
             address=address,
@@ -558,7 +558,7 @@ class RemoteStore:
         info = self.patiently(lambda: self.ask("info", path))
         if info["type"] == "directory" or self._scheme not in OBJECT_STORES:
             return bool(info["type"] == "directory")
-        return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path))
+        return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path, prefix=""))
 
     def refuse_prefix(self) -> None:
         """Raise FolderError if the key at this address only marks a folder of the same name."""
@@ -645,7 +645,7 @@ class WebStore(RemoteStore):
         self.asks_again = False
 
     def look(self) -> StoredFile | None:
-        """See :meth:`RemoteStore.look`. HEAD requests are not used, since many servers refuse them."""
+        """See :meth:`RemoteStore.look`. Many servers refuse HEAD requests, so none is sent."""
         try:
             answer = self.patiently(lambda: _Asked(self.run(self._get(0, 1))))
         except InputMissingError:
@@ -654,7 +654,7 @@ class WebStore(RemoteStore):
         return file._replace(encodings=answer.encodings, redirect=answer.redirect)
 
     def page(self, address: str, base: str = "") -> tuple[str, PageLinks]:
-        """Return a page's address after redirects, and its links. Raises as :meth:`patiently`.
+        """Return a page's final address and its links. Raises as :meth:`patiently`.
 
         Args:
             base: what relative links refer to, if it is not the address and there is no redirect.
