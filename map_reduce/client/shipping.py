@@ -2,15 +2,11 @@
 
 Objects that the script defines are sent by value; nodes import its other modules (see
 ``pickling/arrival.py``). While the functions are pickled, :func:`pickle_with_cargo` finds these
-modules, and the objects in them that the job needs, by walking::
+modules::
 
-    functions ──▶ globals that their code uses ──▶ functions and classes ──▶ …
-                                               ──▶ data: told as changes      (pickling/changes.py)
-                                               ──▶ modules, of which their code names attributes
-              ──▶ modules that their code imports
+    functions ──▶ modules whose objects they use, and that their code imports
     modules   ──▶ modules that they import                                    (client/sources.py)
-
-So the size of the cargo depends on what the functions reach, not on the size of the project.
+              ──▶ their whole state, and the modules that it refers to        (client/snapshot.py)
 
 Jobs and programs without these modules can also read items and results, so classes in them are sent
 with their definitions (``map_reduce/pickling``).
@@ -50,7 +46,7 @@ from typing import Any, BinaryIO
 
 from map_reduce import environment
 from map_reduce.client import sources
-from map_reduce.client.sources import ModuleSources, inner_code
+from map_reduce.client.sources import ModuleSources, inner_code, names_in
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, InputTypeError, shortened, shown
 from map_reduce.inputs.frames import FrameRows
@@ -65,20 +61,26 @@ from map_reduce.pickling import (
     arrival,
     changes,
     dump_bytes,
+    markers,
     objects,
     rebuild,
 )
 from map_reduce.pickling.changes import DELETED, change_of, has_plain_state
-from map_reduce.pickling.functions import globals_of, place_of
 from map_reduce.pickling.objects import MAINS, THIS_LIBRARY, is_own, unwrapped
-from map_reduce.pickling.pickler import BY_VALUE, Reference, annotations_of, dispatched_by, owner_of
+from map_reduce.pickling.pickler import BY_VALUE, Reference, annotations_of, owner_of
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
     import inspect
 
     from cloudpickle import cloudpickle as machinery
+
+    from map_reduce.client import snapshot
+    from map_reduce.pickling import state, unsent
 else:
+    snapshot = Late("map_reduce.client.snapshot")
+    state = Late("map_reduce.pickling.state")
+    unsent = Late("map_reduce.pickling.unsent")
     inspect = Late("inspect")
     machinery = Late("cloudpickle.cloudpickle")
 
@@ -88,6 +90,12 @@ _NOT_DATA = frozenset(
 ) | {"__cached__", "__builtins__", "__annotations__"}
 _BY_NAME = frozenset(("globals", "eval", "exec", "__main__"))
 """Code that uses one of these names can look up any global."""
+_ANY_ATTRIBUTE = _BY_NAME | {"getattr", "hasattr", "vars", "dir", "attrgetter", "getmembers"}
+"""Code that uses one of these names can look up any attribute of a module."""
+_ANY_MODULE = frozenset(("import_module", "__import__", "modules", "resolve_name", "eval", "exec"))
+"""Code that uses one of these names can look up any module."""
+MARKERS_MAX = 1000
+"""The most instances of one class inside the data of a job's functions that become markers."""
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 _SHARED = frozenset(("builtins", "re"))
 """Types whose objects several modules can share by chance."""
@@ -119,21 +127,45 @@ def pickle_with_cargo(value: Any, bytes_max: int, *, private: bool = False) -> b
 
 
 def _with_cargo(value: Any, gathering: _Gathering, private: bool) -> bytes:
-    pickled = gathering.pickled(value)
-    cargo = pickle.dumps(gathering.cargo(private), PROTOCOL)
-    return _begun_by(cargo, pickled)
+    for held in [*vars(sys.modules["__main__"]).values()]:  # items can contain them
+        if type(held) is not object and markers.is_marker(held):
+            markers.register(held)
+    pickled = gathering.pickled_functions(value)
+    cargo = gathering.cargo(private)
+    if not gathering.sharing:
+        return _begun_by(pickle.dumps(cargo, PROTOCOL), pickled)
+    pickled = gathering.pickled_sharing(value)
+    return _begun_by(pickle.dumps(cargo, PROTOCOL), pickled, arrival.arrive_sharing)
 
 
-def _begun_by(cargo: bytes, pickled: bytes) -> bytes:
+def _begun_by(cargo: bytes, pickled: bytes, arrive: Callable[..., None] = arrival.arrive) -> bytes:
     """Return a pickle that calls ``arrive(cargo)``, drops the result, and continues as ``pickled``.
 
     Nothing in the first part is memoized, so the memo numbers in the second part stay right.
     """
     head, body = pickled[:2], memoryview(pickled)[2:]  # the protocol
-    function = f"{arrival.__name__}\n{arrival.arrive.__name__}\n".encode()
-    length = len(cargo).to_bytes(8, "little")
-    call = pickle.GLOBAL + function + pickle.BINBYTES8 + length + cargo + pickle.TUPLE1
-    return b"".join((head, call, pickle.REDUCE, pickle.POP, body))
+    argument = pickle.BINBYTES8 + len(cargo).to_bytes(8, "little") + cargo
+    return b"".join((head, _call(arrive, argument), pickle.POP, body))
+
+
+def _call(function: Callable[..., Any], argument: bytes) -> bytes:
+    """Return the pickle instructions that call a function with one pickled argument."""
+    name = f"{function.__module__}\n{function.__name__}\n".encode()
+    return pickle.GLOBAL + name + argument + pickle.TUPLE1 + pickle.REDUCE
+
+
+def _numbers(reference: int | tuple[int, int]) -> bytes:
+    """Return the pickle instructions for a number or a pair of numbers."""
+    if isinstance(reference, int):
+        return pickle.BININT + reference.to_bytes(4, "little")
+    return b"".join(map(_numbers, reference)) + pickle.TUPLE2
+
+
+def _too_large(bytes_max: int) -> FunctionError:
+    return FunctionError(
+        f"the functions and the data that they use take more than {bytes_max >> 20} MiB. Pass "
+        "that data as input, or read it inside the function"
+    )
 
 
 class _FunctionsFile(io.BytesIO):
@@ -147,11 +179,7 @@ class _FunctionsFile(io.BytesIO):
     def write(self, data: Any) -> int:
         size = memoryview(data).nbytes  # large arrays come as buffers, which have no length
         if self._taken_bytes + self.tell() + size > self._bytes_max:
-            raise FunctionError(
-                "the functions and the data that they use take more than "
-                f"{self._bytes_max >> 20} MiB. Pass that data as input, or read it inside the "
-                "function"
-            )
+            raise _too_large(self._bytes_max)
         return super().write(data)
 
 
@@ -175,12 +203,18 @@ class _Gathering:
         self._sources = ModuleSources()
         self._todo: list[Callable[[], None]] = []
         self._seen: dict[object, Any] = {}  # kept alive, so that no other object gets its id
-        self._changes: dict[str, dict[str, Any]] = {}
         self._installed: dict[str, dict[str, Any]] = {}
         self._contents: dict[str, dict[str, bytes]] = {}
         self._lines: dict[str, dict[int, str]] = {}
         self._homes: dict[int, tuple[types.ModuleType, str]] | None = None
         self._main_by_name = False
+        self._names: set[str] = set()  # in the code that is sent by value
+        self._snapshot: snapshot.Snapshot | None = None
+        self._memo: Any = None  # of the pickle of the functions
+        self._is_in_snapshot = False
+        self._markers: Counter[type] = Counter()
+        self.sharing: list[tuple[Any, Any]] = []
+        """The objects that the functions share with the modules, and their references."""
 
     def pickled(self, value: Any, defining: str = "") -> bytes:
         """Pickle a value, and note what it needs.
@@ -194,42 +228,105 @@ class _Gathering:
         self._taken_bytes += len(data)
         return data
 
+    def pickled_functions(self, value: Any) -> bytes:
+        """Pickle the functions of the job, and note what they need."""
+        with _FunctionsFile(0, self._bytes_max) as file:
+            pickler = self.pickler(file)
+            pickler.dump(value)
+            self._memo, self._taken_bytes = pickler.memo, file.tell()
+            return file.getvalue()
+
+    def pickled_sharing(self, value: Any) -> bytes:
+        """Pickle the functions again, with references to the objects of the modules.
+
+        These objects are put into the memo of pickle beforehand, at both ends.
+        """
+        with _FunctionsFile(0, self._bytes_max) as file:
+            pickler = self.pickler(file)
+            pickler.memo = {id(one): (at, one) for at, (one, _) in enumerate(self.sharing)}  # type: ignore[assignment]
+            pickler.dump(value)
+            pickled = file.getvalue()
+        calls = (_call(arrival.shared, _numbers(reference)) for _, reference in self.sharing)
+        memoized = b"".join(call + pickle.MEMOIZE + pickle.POP for call in calls)
+        return pickled[:2] + memoized + pickled[2:]
+
+    def pickler(self, file: Any) -> Pickler:
+        """Return a pickler that notes what it sends by name."""
+        return _NotingPickler(file, self, "")
+
     def cargo(self, private: bool) -> arrival.Cargo:
         """Return everything that the pickled values need."""
         main = vars(sys.modules["__main__"])
         rest = self._rest_of(main) if self._main_by_name else ()
-        self._walk_all()
         for (module, *path), value in sources.changed_by_script():
-            try:
-                self._tell(self._installed, module, path, value)
-            except FunctionError:  # the functions may not use it
-                warnings.warn(
-                    f"{'.'.join((module, *path))} is too large to be sent: map and reduce see it "
-                    "as the import makes it, and not as the script has changed it",
-                    stacklevel=2,
-                )
+            self._tell(module, path, value)
         settings = changes.settings_taken(self.pickled)
-        for (module, *path), value in self._sources.added():
-            self._tell(self._installed, module, path, value)
         self._walk_all()
+        for (module, *path), value in self._sources.added():
+            self._tell(module, path, value)
+        self._walk_all()
+        modules_state = self._state()
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
         return arrival.Cargo(
             {name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
             {file: sorted(pieces.items()) for file, pieces in self._lines.items()},
             settings,
             self._sources.found(self._contents),
-            self._changes,
+            {},
             rest,
             environment.variables_taken(whole=private),
             private,
             self._installed,
+            modules_state,
         )
 
     def _walk_all(self) -> None:
-        while self._todo:
-            self._todo.pop()()
-            if not self._todo:
-                self._complete_made_modules()
+        """Add modules and their state until nothing refers to further ones."""
+        count = -1
+        while count != len(self._seen):
+            count = len(self._seen)
+            self._complete_made_modules()
+            while self._todo:
+                self._todo.pop()()
+            new = [one for one in self._sources.loaded() if self._is_new((one.__name__,))]
+            if new:
+                if self._snapshot is None:
+                    left = self._bytes_max - self._taken_bytes
+                    self._snapshot = snapshot.Snapshot(self, left, sources.assigned_by_script())
+                self._is_in_snapshot = True
+                self._snapshot.add(new)
+                self._is_in_snapshot = False
+            for module in self._looked_up():
+                if self._is_new(("looked up", module.__name__)):
+                    self.meet_module(module)
+
+    def _looked_up(self) -> Iterator[types.ModuleType]:
+        """Yield the modules that code can get to without an import statement."""
+        names = self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
+        if not _ANY_MODULE.isdisjoint(names):
+            yield from sources.modules_of_script(names - self._sources.without.keys())
+        is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
+        for package in self._sources.loaded():
+            for name, value in [*vars(package).items()] if "__path__" in vars(package) else ():
+                is_inside = sys.modules.get(f"{package.__name__}.{name}") is value
+                if is_inside and is_own(value) and (name in names or is_any):
+                    yield value
+
+    def _state(self) -> state.State | None:
+        """Return the state of the modules, and note what the functions share with it."""
+        if self._snapshot is None:
+            return None
+        for _, value in self._memo.copy().values() if self._memo else ():
+            if (reference := self._snapshot.reference_to(value)) is not None:
+                self.sharing.append((value, reference))
+        names, needed = self._snapshot.reached(self._names)
+        is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
+        try:
+            return self._snapshot.finish(
+                needed, self._bytes_max if is_any else snapshot.LARGE_BYTES
+            )
+        except state.TooLarge:
+            raise _too_large(self._bytes_max) from None
 
     def _rest_of(self, main: Mapping[str, Any]) -> list[bytes]:
         """Return all globals of the script that can be pickled, as pickled dicts. They are pickled
@@ -262,25 +359,21 @@ class _Gathering:
 
     # -------------------------------------------------------------- what the pickler meets
 
-    def meet(self, value: Any, module: types.ModuleType, name: str) -> None:
-        """Note that ``value`` is sent by name."""
-        self._sources.need(module.__name__)
-        if module.__name__ in self._sources.without:
-            self.reach(module, name.partition(".")[0])
-        else:
-            self._walk(value)
+    def meet(self, module: types.ModuleType, name: str) -> None:
+        """Note that an object of a module is sent by name."""
+        self.reach(module, name.partition(".")[0])
 
-    def need(self, module: types.ModuleType) -> None:
-        """Note that an object will be in this module's namespace."""
-        self._sources.need(module.__name__)
+    def imports(self, name: str) -> bool:
+        """Send a module, and return whether workers make it from its source."""
+        if not self._sources.has(name):
+            self._sources.need(name)
+        return name not in self._sources.without
 
     def meet_module(self, module: types.ModuleType) -> None:
-        """A module is sent by name. Unless a function tells which of its attributes are used, all
-        are."""
-        self._sources.need(module.__name__)
-        if self._is_new(module):
-            for name in [*vars(module)]:
-                self.reach(module, name)
+        """Note that a module is sent by name, so that code can use all of its attributes."""
+        if not self.imports(module.__name__) and self._is_new(module):
+            for name in vars(module).keys() - _NOT_DATA:
+                self._todo.append(functools.partial(self._add_if_possible, module, name))
 
     def run(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Note the modules that this code uses and imports, because it will run on the nodes."""
@@ -288,24 +381,40 @@ class _Gathering:
             package = namespace.get("__package__") or ""
             for name in self._sources.need_imports(code, package):
                 self.use(sys.modules.get(name), code)
+            for name in names_in(code) & namespace.keys():
+                if _is_module(namespace[name]) and not is_own(namespace[name]):
+                    self.use(namespace[name], code)
             if namespace.get("__name__") in MAINS and not _BY_NAME.isdisjoint(code.co_names):
                 self._main_by_name = True
 
+    def run_by_value(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
+        """Do what :meth:`run` does, for code that is sent by value."""
+        self.run(code, namespace)
+        self._names |= names_in(code)
+
     def use(self, value: Any, code: types.CodeType) -> None:
-        """Note the attributes that the code names, if the global that it uses is a module."""
-        if not isinstance(value, types.ModuleType) or value.__name__ in MAINS:
+        """Note what the code needs of a value, if that is a module."""
+        if not _is_module(value) or value.__name__ in MAINS:
             return
         if not self._is_new((value.__name__, code)):
             return
         if not is_own(value):
             for (module, *path), mine in sources.replaced(value, code):
-                self._tell(self._installed, module, path, mine)
+                self._tell(module, path, mine)
         elif sys.modules.get(value.__name__) is value:  # others are sent by value
-            self._seen[id(value)] = value
-            self._sources.need(value.__name__)
-            for name in {name for part in inner_code(code) for name in part.co_names}:
-                if name in vars(value):
-                    self.reach(value, name, code)
+            self.meet_module(value)
+
+    def global_value(self, value: Any) -> Any:
+        """Return the object that is sent for a global variable with this value."""
+        return _with_new_seed(value) or value
+
+    def note_instance(self, value: Any) -> None:
+        """Register an instance as a marker if it can be one."""
+        kind = type(value)
+        if self._markers[kind] < MARKERS_MAX:
+            self._markers[kind] += 1
+            if kind.__eq__ is object.__eq__ and markers.is_marker(value):
+                markers.register(value)
 
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Keep the source lines of code that is sent by value, for tracebacks."""
@@ -340,121 +449,47 @@ class _Gathering:
 
     # -------------------------------------------------------------- walking
 
-    def reach(
-        self, module: types.ModuleType, name: str, code: types.CodeType | None = None
-    ) -> None:
-        if name in _NOT_DATA:
+    def reach(self, module: types.ModuleType, name: str) -> None:
+        """Note that a global variable of a module is used."""
+        if not self._is_in_snapshot:
+            self._names.add(name)
+        if self.imports(module.__name__) or name in _NOT_DATA:
             return
-        value = vars(module)[name]
-        if code is not None and isinstance(value, types.ModuleType):
-            self._todo.append(functools.partial(self.use, value, code))
         if self._is_new((module.__name__, name)):
-            self._todo.append(lambda: self._tell_global(module, name, value))
+            add = self._add_if_possible if self._is_in_snapshot else self._add_content
+            self._todo.append(functools.partial(add, module, name))
 
-    def _tell_global(self, module: types.ModuleType, name: str, value: Any) -> None:
-        self._sources.need(module.__name__)
-        if module.__name__ in self._sources.without:
-            contents = self._contents.setdefault(module.__name__, {})
-            contents[name] = self.pickled(value, defining=module.__name__)
+    def _add_content(self, module: types.ModuleType, name: str) -> None:
+        """Send a global variable of a module that has no source."""
+        contents = self._contents.setdefault(module.__name__, {})
+        if name not in contents:
+            contents[name] = self.pickled(vars(module)[name], defining=module.__name__)
+
+    def _add_if_possible(self, module: types.ModuleType, name: str) -> None:
+        """Do what :meth:`_add_content` does, for a variable that the job may not use."""
+        try:
+            self._add_content(module, name)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+            placeholder = Reference(unsent.Placeholder, (f"{module.__name__}.{name}", str(error)))
+            self._contents[module.__name__][name] = pickle.dumps(placeholder, PROTOCOL)
+
+    def _tell(self, module: str, path: Sequence[str], value: Any) -> None:
+        """Send a change of an installed module, or warn that this is impossible."""
+        try:
+            change = DELETED if value is sources.MISSING else change_of(value, self.pickled)
+            problem = "cannot be pickled" if change is NotImplemented else ""
+        except FunctionError:  # the functions may not use it
+            problem = "is too large to be sent"
+        if problem:
+            warnings.warn(
+                f"{'.'.join((module, *path))} {problem}: map and reduce see it as the import "
+                "makes it, and not as the script has changed it",
+                stacklevel=2,
+            )
             return
-        if (generator := _with_new_seed(value)) is not None:
-            self._tell_change(module, (name,), generator)
-        elif self._is_as_made(value, module, name):
-            self._walk(value)
-        elif not isinstance(value, types.ModuleType):
-            self._tell_change(module, (name,), value)
-
-    def _walk(self, value: Any) -> None:
-        """Note what a function or class needs beyond what the import of its module makes."""
-        if isinstance(value, type):
-            place = place_of(value)
-            if place is not None and is_own(place[0]) and self._is_new(value):
-                self._walk_class(value, place[0])
-        elif isinstance(value, types.FunctionType):
-            if self._is_new(value):
-                self._walk_function(value)
-        elif isinstance(wrapped := getattr(value, "__wrapped__", None), types.FunctionType):
-            self._walk(wrapped)
-
-    def _walk_function(self, function: types.FunctionType) -> None:
-        if (dispatched := dispatched_by(function)) is not None:
-            self._walk_dispatching(function, *dispatched)
-            return
-        namespace, code = function.__globals__, function.__code__
-        module = sys.modules.get(namespace.get("__name__", ""))
-        if module is not None and vars(module) is namespace and is_own(module):
-            self.run(code, namespace)
-            for name in globals_of(code):
-                if name in namespace:
-                    self.reach(module, name, code)
-        for cell in function.__closure__ or ():
-            try:
-                self._walk(cell.cell_contents)
-            except ValueError:  # the cell is not filled yet
-                continue
-
-    def _walk_dispatching(self, function: Any, default: Any, others: Mapping[type, Any]) -> None:
-        """Send the implementations that were added since the function's module was imported."""
-        module = sys.modules[function.__module__]
-        for implementation in (default, *others.values()):
-            self._walk(implementation)
-        added = {
-            kind: implementation
-            for kind, implementation in others.items()
-            if getattr(implementation, "__module__", None) != module.__name__
-        }
-        place = place_of(function)
-        if added and place is not None:
-            more = Reference(rebuild.with_others, (function, added))
-            self._tell_change(module, place[1].split("."), more)
-
-    def _walk_class(self, value: type, module: types.ModuleType) -> None:
-        for base in value.__mro__[1:]:
-            place = place_of(base)
-            if place is not None and is_own(place[0]):
-                self.meet(base, *place)
-        makers = _makers_of(value)
-        for name, member in [*vars(value).items()]:
-            path = *value.__qualname__.split("."), name
-            for part in functions_of(member):
-                self._walk(part)
-            if isinstance(member, type):
-                self._walk(member)
-            elif isinstance(member, types.FunctionType):
-                if not self._is_as_made(member, module, ".".join(path)):
-                    self._tell_change(module, path, member)
-            elif not (
-                isinstance(value, enum.EnumMeta)
-                or name.startswith("__")
-                or hasattr(type(member), "__get__")
-                or _root(type(member)) in makers
-            ):
-                self._tell_change(module, path, member)
-
-    def _is_as_made(self, value: Any, module: types.ModuleType, name: str) -> bool:
-        """Whether a function or class is the one that importing the module creates. One without a
-        name of its own, such as a decorator's result, is that if the import runs its module."""
-        if not isinstance(value, type | types.FunctionType) and not hasattr(value, "__wrapped__"):
-            return False
-        place = place_of(value)
-        if place is not None:
-            return place == (module, name)
-        maker = value.__module__
-        if maker in MAINS:
-            return False
-        return not is_own(sys.modules.get(maker)) or self._sources.runs(module.__name__, maker)
-
-    def _tell_change(self, module: types.ModuleType, path: Sequence[str], value: Any) -> None:
-        """Send the member if the script has changed it since the import."""
-        self._tell(self._changes, module.__name__, path, value)
-
-    def _tell(
-        self, changes: dict[str, dict[str, Any]], module: str, path: Sequence[str], value: Any
-    ) -> None:
-        change = DELETED if value is sources.MISSING else change_of(value, self.pickled)
-        if change is NotImplemented:
-            return
-        told = changes.setdefault(module, {})
+        told = self._installed.setdefault(module, {})
         for part in path[:-1]:
             told = told.setdefault(part, {})
             if not isinstance(told, dict):
@@ -463,10 +498,9 @@ class _Gathering:
 
     def _complete_made_modules(self) -> None:
         """Send all globals of a module without a file if another module imports from it."""
-        for name, module in self._sources.without.items():
+        for name, module in [*self._sources.without.items()]:
             if name in self._sources.imported:
-                for each in [*vars(module)]:
-                    self.reach(module, each)
+                self.meet_module(module)
 
     def _is_new(self, value: Any) -> bool:
         key = value if isinstance(value, tuple) else id(value)
@@ -492,18 +526,8 @@ _INSTALLED: dict[str, types.ModuleType] = {}
 """Modules that are known not to be the user's own, because there can be thousands."""
 
 
-def _makers_of(value: type) -> set[str]:
-    """Return the installed packages that make classes like this one in their own way. The import
-    makes anew what they keep in such a class, such as the tables and mappers of SQLAlchemy."""
-    maker: type = type(value)
-    makers = [*maker.__mro__]
-    makers += [base for base in value.__mro__[1:] if "__init_subclass__" in vars(base)]
-    installed = {_root(one) for one in makers if not is_own(sys.modules.get(one.__module__))}
-    return installed - sys.stdlib_module_names
-
-
-def _root(kind: type) -> str:
-    return str(kind.__module__).partition(".")[0]
+def _is_module(value: Any) -> bool:
+    return issubclass(type(value), types.ModuleType)  # isinstance would evaluate a lazy object
 
 
 def _is_one_of_its_kind(value: Any) -> bool:
@@ -634,7 +658,7 @@ def _is_declared_after(value: Any, other: sources.Statement) -> bool:
 class _NotingPickler(Pickler):
     """A pickler that notes the objects that are sent by name."""
 
-    def __init__(self, file: io.BytesIO, gathering: _Gathering, defining: str) -> None:
+    def __init__(self, file: Any, gathering: _Gathering, defining: str) -> None:
         super().__init__(file, protocol=PROTOCOL)
         self._gathering = gathering
         self._defining = defining
@@ -642,6 +666,8 @@ class _NotingPickler(Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
+        if markers.is_marker_class(kind):
+            self._gathering.note_instance(value)
         if (anew := self._made_anew.get(kind)) is not None:
             return anew(value)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
@@ -662,7 +688,7 @@ class _NotingPickler(Pickler):
     def of_own(self, value: Any, module: types.ModuleType, name: str) -> Any:
         if module.__name__ == self._defining:
             return BY_VALUE
-        self._gathering.meet(value, module, name)
+        self._gathering.meet(module, name)
         return name
 
     def of_object(self, owner: Any, name: str) -> Any:
@@ -681,7 +707,7 @@ class _NotingPickler(Pickler):
                 names = statement.names & main.keys() - {value.__name__}
                 later = {name for name in names if _is_declared_after(main[name], statement)}
                 identifier = machinery._get_or_create_tracker_id(value)
-                self._gathering.run(marshal.loads(statement.code), main)
+                self._gathering.run_by_value(marshal.loads(statement.code), main)
                 made = (
                     *(statement.code, value.__name__, identifier),
                     {name: main[name] for name in names - later},
@@ -697,7 +723,7 @@ class _NotingPickler(Pickler):
     def namespace(self, known: Mapping[str, Any], owner: types.ModuleType | None) -> Any:
         if owner is None or owner.__name__ in MAINS or not is_own(owner):
             return super().namespace(known, owner)
-        self._gathering.need(owner)
+        self._gathering.imports(owner.__name__)
         return Reference(rebuild.namespace_of, (owner.__name__,))
 
     def uses(
@@ -707,7 +733,7 @@ class _NotingPickler(Pickler):
         annotations: Mapping[str, Any],
     ) -> dict[str, Any]:
         code, namespace = function.__code__, function.__globals__
-        self._gathering.run(code, namespace)
+        self._gathering.run_by_value(code, namespace)
         self._gathering.keep_lines(code, namespace)
         for cell in function.__closure__ or ():
             with contextlib.suppress(ValueError):  # the cell is not filled yet
@@ -715,7 +741,7 @@ class _NotingPickler(Pickler):
         found = super().uses(function, owner, annotations)
         if owner is not None and owner.__name__ not in MAINS and is_own(owner):
             for name in found:
-                self._gathering.reach(owner, name, code)
+                self._gathering.reach(owner, name)
             return {}
         for name, value in found.items():
             self._gathering.use(value, code)
@@ -725,7 +751,7 @@ class _NotingPickler(Pickler):
                 found[name] = generator
             elif (home := self._gathering.home_of(value)) is not None:
                 module, its_name = home
-                self._gathering.reach(module, its_name, code)
+                self._gathering.reach(module, its_name)
                 found[name] = Reference(rebuild.global_of, (module.__name__, its_name))
         return found
 

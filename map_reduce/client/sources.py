@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import builtins
 import codecs
+import dis
 import encodings
 import functools
 import gc
@@ -54,10 +55,6 @@ else:
 
 _OPTIMIZED = 1  # ``inspect.CO_OPTIMIZED``: the code of a function
 
-SPARE_MAX = 50
-"""Modules that are sent although the job may not need them: other parts of packages, and imports
-inside functions that nothing seems to call."""
-
 _IMPORT_NAME = opcode.opmap["IMPORT_NAME"]
 _EXTENDED_ARG = opcode.opmap["EXTENDED_ARG"]
 _SMALL_INT = opcode.opmap.get("LOAD_SMALL_INT")
@@ -87,6 +84,13 @@ def inner_code(code: types.CodeType) -> Iterator[types.CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from inner_code(constant)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def names_in(code: types.CodeType) -> frozenset[str]:
+    """Return the names and the strings in the code, and in all code that is defined in it."""
+    names = {name for part in inner_code(code) for name in part.co_names}
+    return frozenset(names | _texts_in([(None, code)]))
 
 
 def imports_of(code: types.CodeType) -> Iterator[Import]:
@@ -123,10 +127,8 @@ class _ModuleText(NamedTuple):
     code: types.CodeType
     packed_code: bytes
     packed_text: bytes
-    needed: tuple[Import, ...]
-    """Imports that run when the module is imported."""
-    spare: tuple[Import, ...]
-    """Imports inside its functions."""
+    imports: tuple[Import, ...]
+    """All import statements, also those inside its functions."""
 
 
 class ModuleSources:
@@ -138,9 +140,7 @@ class ModuleSources:
         self.imported: set[str] = set()
         """Modules that other modules import."""
         self._found: dict[str, ModuleSource] = {}
-        self._imports: dict[str, set[str]] = {}  # of each of them
         self._needed: deque[str] = deque()
-        self._spare: deque[str] = deque()
         self._codes: list[types.CodeType] = []
 
     def need(self, name: str) -> None:
@@ -153,15 +153,9 @@ class ModuleSources:
     def has(self, name: str) -> bool:
         return name in self._found or name in self.without
 
-    def runs(self, name: str, other: str) -> bool:
-        """Whether importing the module also runs the other one, or is running it."""
-        self.need(name)
-        reached, found = {name}, [name]
-        while found and other not in reached:
-            new = self._imports.get(found.pop(), set()) - reached
-            reached |= new
-            found += new
-        return other in reached
+    def loaded(self) -> list[types.ModuleType]:
+        """Return the modules with a source that the script has imported, in its order."""
+        return [module for name, module in [*sys.modules.items()] if name in self._found]
 
     def need_imports(self, code: types.CodeType, package: str) -> Iterator[str]:
         """Add the modules that a function imports when it runs, and yield their names."""
@@ -196,9 +190,6 @@ class ModuleSources:
         Args:
             contents: of the modules without a source.
         """
-        most = len(self._found) + SPARE_MAX
-        while self._spare and len(self._found) < most:
-            self.need(self._spare.popleft())
         made = [
             ModuleSource(
                 name,
@@ -237,7 +228,7 @@ class ModuleSources:
                     self.without[name] = module
                 return
             self._codes.append(read.code)
-            self._follow(read, name, name if folders else name.rpartition(".")[0])
+            self._follow(read, name if folders else name.rpartition(".")[0])
             packed = read.packed_code, read.packed_text
         elif not folders:
             self.without[name] = module  # type: ignore[assignment]  # made at run time
@@ -245,13 +236,10 @@ class ModuleSources:
         listed = None if folders is None else [os.path.abspath(folder) for folder in folders]
         self._found[name] = ModuleSource(name, file, listed, *packed, {}, module is not None)
 
-    def _follow(self, read: _ModuleText, name: str, package: str) -> None:
-        names = [one for statement in read.needed for one in statement.modules(package)]
-        self._imports[name] = {*names}
+    def _follow(self, read: _ModuleText, package: str) -> None:
+        names = [one for statement in read.imports for one in statement.modules(package)]
         self._needed.extend(names)
         self.imported.update(names)
-        for statement in read.spare:
-            self._spare.extend(statement.modules(package))
 
 
 def _spec_of(name: str) -> importlib.machinery.ModuleSpec | None:
@@ -305,14 +293,10 @@ def _read(name: str, loader: Any, stamp: tuple[int, int]) -> _ModuleText | None:
         return None  # the file has changed since, or was always wrong: the import reports it
     if code is None:
         return None
-    needed: list[Import] = []
-    spare: list[Import] = []
-    for part in inner_code(code):
-        into = spare if part.co_flags & _OPTIMIZED else needed
-        into += imports_of(part)
+    imports = tuple(one for part in inner_code(code) for one in imports_of(part))
     packed_text = b"" if text is None else zlib.compress(text.encode(), 1)
     packed_code = zlib.compress(marshal.dumps(code), 1)
-    return _ModuleText(code, packed_code, packed_text, tuple(needed), tuple(spare))
+    return _ModuleText(code, packed_code, packed_text, imports)
 
 
 def _is_as_written(module: types.ModuleType, code: types.CodeType) -> bool:
@@ -437,8 +421,8 @@ def changed_by_script() -> Iterator[tuple[PlaceInData, Any]]:
     main = sys.modules["__main__"]
     used = [(vars(main), code) for code in _code_of(main)]
     codes = [*used, *_functions_beside(main)]
-    imported = _imported_containers(code for _, code in codes)
-    paths = {(id(known), *found): known for known, code in codes for found in _paths(code)}
+    imported = _imported_containers(part for _, code in codes for part in inner_code(code))
+    paths = {(id(known), *found): known for known, code in _scopes(codes) for found in _paths(code)}
     for (_, path, use), known in paths.items():
         if use == SETS_BY_NAME:
             yield from _set_by_name(known, path, _texts_in(codes))
@@ -474,6 +458,66 @@ def changed_by_script() -> Iterator[tuple[PlaceInData, Any]]:
         for module, held in _REGISTRIES[name]:
             if (value := getattr(sys.modules.get(module), held, None)) is not None:
                 yield (module, held), _entries((module, held), value)
+
+
+def _scopes(
+    codes: Iterable[tuple[Mapping[str, Any], types.CodeType]],
+) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
+    """Yield the code with its globals, and each function with the names that it imports itself."""
+    for known, code in codes:
+        yield known, code
+        for part in inner_code(code):
+            if part.co_flags & _OPTIMIZED and (local := dict(_imported_by(part))):
+                yield {**known, **local}, part
+
+
+def _imported_by(code: types.CodeType) -> Iterator[tuple[str, Any]]:
+    """Yield the variables that a function's import statements set, with their values."""
+    if _IMPORT_NAME not in code.co_code[::2]:
+        return
+    statements = imports_of(code)
+    module: Any = None
+    value: Any = MISSING
+    for step in dis.get_instructions(code):
+        if step.opname == "IMPORT_NAME":
+            statement = next(statements)
+            name = statement.name if statement.names else statement.name.partition(".")[0]
+            module = value = None if statement.level else sys.modules.get(name)
+        elif step.opname == "IMPORT_FROM":
+            is_nested = not statement.names  # ``import a.b.c as d``
+            value = getattr(value if is_nested else module, "__dict__", {}).get(step.argval)
+        elif step.opname.startswith("STORE_") and value is not MISSING:
+            if value is not None:
+                yield step.argval if isinstance(step.argval, str) else step.argval[0], value
+            value = MISSING
+
+
+def assigned_by_script() -> set[str]:
+    """Return the attributes of modules to which the script's code assigns, such as "db.engine"."""
+    main = sys.modules["__main__"]
+    return {
+        ".".join((module.__name__, *path[1:]))
+        for known, code in _scopes((vars(main), code) for code in _code_of(main))
+        for path, use in _paths(code)
+        if use == SETS and type(module := known.get(path[0])) is types.ModuleType
+    }
+
+
+def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
+    """Return the loaded modules of the user that the script imports, has in a global variable or
+    names in a string, and those with these names; of packages also their loaded modules."""
+    main = sys.modules["__main__"]
+    named = {*names}
+    for code in _code_of(main):
+        named |= names_in(code)
+    for value in [*vars(main).values()]:
+        if issubclass(type(value), types.ModuleType):
+            named.add(value.__name__)
+        elif issubclass(type(value), type | types.FunctionType):
+            named.add(value.__module__)
+    roots = {str(name).partition(".")[0] for name in named} - MAINS
+    loaded = [*sys.modules.items()]
+    return [one for name, one in loaded if name.partition(".")[0] in roots and is_own(one)]
 
 
 _SIGNALS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
@@ -717,8 +761,7 @@ def _place(
 ) -> tuple[PlaceInData, Any] | None:
     """Return the place to which a path of the script's names leads, and its value.
 
-    If code sets or deletes something that is not there, it is MISSING. Only this is also found in
-    the user's own modules.
+    If code sets or deletes something that is not there, it is MISSING.
     """
     value: Any = names.get(path[0])
     if issubclass(type(value), type):
@@ -746,7 +789,10 @@ def _place(
         except Exception:  # noqa: BLE001  a user's __getattr__ can raise anything
             return None
         if value is MISSING:
-            return ((*place, name), MISSING) if use == SETS and number == len(path) else None
+            is_deleted = (
+                use == SETS and number == len(path) and not is_own(sys.modules.get(place[0]))
+            )
+            return ((*place, name), MISSING) if is_deleted else None
         place = (value.__name__,) if issubclass(type(value), types.ModuleType) else (*place, name)
         if issubclass(type(value), staticmethod | classmethod):
             break
@@ -868,6 +914,8 @@ def _functions_beside(main: types.ModuleType) -> Iterator[tuple[Mapping[str, Any
         for value in [*vars(main).values()]
         if issubclass(type(value), types.ModuleType | types.FunctionType)
     }
+    for code in _code_of(main):
+        modules.update(one.name for part in inner_code(code) for one in imports_of(part))
     for name in modules - MAINS:
         module = sys.modules.get(name or "")
         if module is not None and is_own(module):
@@ -910,21 +958,30 @@ def _compiled(cell: str) -> types.CodeType | None:
         return None
 
 
-@functools.lru_cache(maxsize=1 << 14)
 def _paths(code: types.CodeType) -> tuple[tuple[PlaceInData, int], ...]:
     """Return the dotted names in the code, and what it does with them."""
+    return _cached_paths(code, len(sys.modules))  # its imports can have run since
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _cached_paths(code: types.CodeType, modules: int) -> tuple[tuple[PlaceInData, int], ...]:
     return tuple(dict.fromkeys(path for part in inner_code(code) for path in _paths_in(part)))
 
 
 def _paths_in(code: types.CodeType) -> Iterator[tuple[PlaceInData, int]]:
     operations, arguments = code.co_code[::2], code.co_code[1::2]
     by_name = -1  # where the first argument of setattr or vars is
+    local = _local_imports(code)
+    if local:  # treat these variables like globals
+        operations = bytes(_LOAD_NAME if at in local else one for at, one in enumerate(operations))
     for found in _DOTTED.finditer(operations):
         path, high = [], 0
         for at in range(*found.span()):
             operation, argument = operations[at], high << 8 | arguments[at]
             high = argument if operation == _EXTENDED_ARG else 0
-            if operation in _SHIFTS:
+            if at in local:
+                path.append(local[at])
+            elif operation in _SHIFTS:
                 path.append(code.co_names[argument >> _SHIFTS[operation]])
         if found.start() == by_name or "__dict__" in path:
             yield (
@@ -939,6 +996,21 @@ def _paths_in(code: types.CodeType) -> Iterator[tuple[PlaceInData, int]]:
             yield tuple(path), CHANGES_ITEM
         elif len(path) > 1 or _SETS_UP.match(path[0]):
             yield tuple(path), READS
+
+
+def _local_imports(code: types.CodeType) -> dict[int, str]:
+    """Return the instructions that load a variable which an import can have set, with its name."""
+    if not code.co_flags & _OPTIMIZED:
+        return {}
+    if not code.co_freevars and _IMPORT_NAME not in code.co_code[::2]:
+        return {}
+    names = {*code.co_freevars, *(name for name, _ in _imported_by(code))}
+    return {
+        step.offset // 2: name
+        for step in dis.get_instructions(code)
+        if step.opname == "LOAD_DEREF" or "LOAD_FAST" in step.opname
+        if (name := step.argval if isinstance(step.argval, str) else step.argval[-1]) in names
+    }
 
 
 def _changes_item(operations: bytes, arguments: bytes, start: int) -> bool:
@@ -962,6 +1034,7 @@ def _changes_item(operations: bytes, arguments: bytes, start: int) -> bool:
 
 
 _CACHE = 0
+_LOAD_NAME = opcode.opmap["LOAD_NAME"]
 _PUSH_NULL = opcode.opmap.get("PUSH_NULL")
 _SETS_ITEM = {opcode.opmap[name] for name in ("STORE_SUBSCR", "DELETE_SUBSCR")}
 _COPIES = {opcode.opmap.get(name) for name in ("COPY", "DUP_TOP_TWO")}

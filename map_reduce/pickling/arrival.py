@@ -7,15 +7,15 @@ Before the functions are unpickled, their *cargo* is loaded, which the client ha
     finder         serves the sources that came, before any other
     imports        of the modules that the script had loaded, in its order
     settings       all of them: the script may have changed what its modules set
-    changes        what the script has changed in its modules since          (changes.py)
-                   and in installed packages, as soon as these are imported  (changes.py)
+    changes        of installed packages, as soon as these are imported      (changes.py)
+    state          of the user's modules, as it was in the script            (restoring.py)
 
 So the user's modules are really imported here. Objects that they create on import exist, such as a
 lock, a registry or a connection, and functions and classes are found by name. ``__file__`` is the
 path on the script's machine.
 
 An import that worked in the script can fail here, because this node lacks a package or a file. Then
-only the statement that failed is skipped. The changes contain the data that it would have made. If
+only the statement that failed is skipped. The state contains the data that it would have made. If
 code needs anything else from it, ``Here.explain`` says why it is missing.
 """
 
@@ -36,7 +36,7 @@ from typing import Any
 
 from map_reduce import environment
 from map_reduce.late import Late
-from map_reduce.pickling import changes, rebuild
+from map_reduce.pickling import changes, markers, rebuild
 from map_reduce.pickling.rebuild import HERE, Problem
 from map_reduce.tuples import NamedTuple
 
@@ -44,10 +44,11 @@ TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
-    from map_reduce.pickling import pickler
+    from map_reduce.pickling import pickler, restoring
 else:
     machinery = Late("cloudpickle.cloudpickle")
     pickler = Late("map_reduce.pickling.pickler")
+    restoring = Late("map_reduce.pickling.restoring")
 
 FUTURE_FLAGS = 0x1FF0000  # flags of code objects that ``from __future__ import`` sets
 
@@ -80,7 +81,7 @@ class Cargo(NamedTuple):
     sources: Sequence[ModuleSource]
     """Modules that the script had imported come first, in its order."""
     changes: Mapping[str, Mapping[str, Any]]
-    """Changes by module; see ``changes.py``."""
+    """Changes by module (``changes.py``). Only stored pickles without ``state`` have any."""
     rest: Sequence[bytes] = ()
     """Pickled dicts of the script's globals, if its functions look them up by name."""
     variables: Mapping[str, str | None] = {}
@@ -88,6 +89,8 @@ class Cargo(NamedTuple):
     """Whether ``variables`` are the whole environment; see ``environment.py``."""
     installed: Mapping[str, Mapping[str, Any]] = {}
     """Changes of installed modules."""
+    state: Any = None
+    """The state of the user's modules; see ``state.py``."""
 
 
 def arrive(cargo: bytes) -> None:
@@ -95,6 +98,20 @@ def arrive(cargo: bytes) -> None:
     function; it does nothing in other processes than workers, such as a client."""
     if HERE.is_worker:
         _take_in(pickle.loads(cargo))
+
+
+def arrive_sharing(cargo: bytes) -> None:
+    """Do what :func:`arrive` does, for functions that share objects with the user's modules. Other
+    processes than workers get copies of these objects."""
+    if HERE.is_worker:
+        arrive(cargo)
+    else:
+        HERE.restorer = restoring.Restorer(pickle.loads(cargo).state)
+
+
+def shared(reference: Any) -> Any:
+    """Return an object of the state that has just arrived. Pickles call this function."""
+    return HERE.restorer.shared(reference)
 
 
 def _take_in(cargo: Cargo) -> None:
@@ -123,6 +140,9 @@ def _take_in(cargo: Cargo) -> None:
     changes.change_installed(cargo.installed)
     for name, changed in cargo.changes.items():
         changes.apply(sys.modules[name], changed)
+    if cargo.state is not None:
+        HERE.restorer = restoring.Restorer(cargo.state)
+        HERE.restorer.restore()
     for pickled in cargo.rest:
         try:
             rest = pickle.loads(pickled)
@@ -142,7 +162,7 @@ class _Retrying(pickle._Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        return id if found is arrive else found  # that was done
+        return id if found in (arrive, arrive_sharing) else found  # that was done
 
 
 def variable_at_fault(functions: bytes) -> str:
@@ -267,6 +287,8 @@ class Loader(importlib.machinery.SourceFileLoader):
             if not source.is_loaded or text is None:
                 raise  # the script would have got the same error
             self._go_on(module, code, text, error)
+        if not source.is_loaded:
+            markers.register_by_name(module)
 
     def _go_on(
         self, module: types.ModuleType, code: types.CodeType, text: str, error: BaseException

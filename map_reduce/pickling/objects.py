@@ -209,7 +209,7 @@ def is_put_together(kind: Any) -> bool:
         return True
     if not kind.__flags__ & _DEFINED_IN_PYTHON:
         return False
-    base: Any = _base_of(kind)
+    base: Any = base_of(kind)
     if any(_static(kind, name) is not _static(base, name) for name in _SAY_HOW):
         return False
     if issubclass(base, BaseException):
@@ -224,11 +224,11 @@ def is_put_together(kind: Any) -> bool:
 def loses_attributes(kind: Any) -> bool:
     """Whether the user's class inherits a way to be pickled that leaves out its attributes, as that
     of dates, decimal numbers, paths and arrays of numpy does."""
-    if not kind.__dictoffset__ or issubclass(kind, BaseException) or not _is_by_user(kind):
+    if not kind.__dictoffset__ or issubclass(kind, BaseException) or not is_by_user(kind):
         return False
     maker = next((base for base in kind.__mro__ if "__reduce__" in vars(base)), object)
     says = [name for name in _SAY_HOW if _static(kind, name) is not _static(maker, name)]
-    return maker is not object and not _is_by_user(maker) and not says
+    return maker is not object and not is_by_user(maker) and not says
 
 
 def constants_of(kind: Any) -> Mapping[int, tuple[str, str]]:
@@ -238,7 +238,7 @@ def constants_of(kind: Any) -> Mapping[int, tuple[str, str]]:
     is_plain = (
         kind.__flags__ & _DEFINED_IN_PYTHON
         and kind.__eq__ is object.__eq__
-        and all(_static(kind, name) is _static(object, name) for name in _SAY_HOW)
+        and has_default_pickling(kind)
     )
     if module is None or not is_plain or is_own(module):
         return {}
@@ -264,11 +264,21 @@ def reduced(value: Any) -> tuple[Any, ...]:
     kind: Any = type(value)
     if _is_row(kind):
         return make_row, (tuple(value.keys()), tuple(value))
-    base: Any = _base_of(kind)
+    base: Any = base_of(kind)
     if issubclass(base, BaseException):
         attributes = errors.attributes_of(value)
         return errors.made, (kind, value.args), attributes, None, None, errors.give_attributes
-    get = object.__getattribute__
+    items = list.__iter__(value) if base is list else None
+    pairs = iter(dict.items(value)) if base is dict else None
+    plain = _BASES[base]
+    arguments = () if plain is None else (plain(value),)
+    made = base, kind, arguments, not _takes_more(kind, base)
+    return make, made, attributes_and_slots(value), items, pairs, fill
+
+
+def attributes_and_slots(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the attributes in an object's dict, and those in its slots."""
+    kind, get = type(value), object.__getattribute__
     attributes = dict(get(value, "__dict__")) if kind.__dictoffset__ else {}
     slots = {}
     for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]
@@ -276,12 +286,22 @@ def reduced(value: Any) -> tuple[Any, ...]:
             slots[name] = get(value, name)
         except AttributeError:  # the slot has no value yet
             continue
-    items = list.__iter__(value) if base is list else None
-    pairs = iter(dict.items(value)) if base is dict else None
-    plain = _BASES[base]
-    arguments = () if plain is None else (plain(value),)
-    made = base, kind, arguments, not _takes_more(kind, base)
-    return make, made, (attributes, slots), items, pairs, fill
+    return attributes, slots
+
+
+def has_default_pickling(kind: type) -> bool:
+    """Whether the class has none of the methods that change how its objects are pickled."""
+    return all(_static(kind, name) is _static(object, name) for name in _SAY_HOW)
+
+
+def makers_of(value: type) -> set[str]:
+    """Return the installed packages that make classes like this one in their own way. The import
+    makes anew what they keep in such a class, such as the tables and mappers of SQLAlchemy."""
+    maker: type = type(value)
+    makers = [*maker.__mro__]
+    makers += [base for base in value.__mro__[1:] if "__init_subclass__" in vars(base)]
+    installed = (one for one in makers if not is_own(sys.modules.get(one.__module__)))
+    return {str(one.__module__).partition(".")[0] for one in installed} - sys.stdlib_module_names
 
 
 def make(base: type, kind: type, arguments: tuple[Any, ...], by_itself: bool) -> Any:
@@ -332,7 +352,8 @@ _BASES: Mapping[type, Callable[[Any], Any] | None] = {
 """Types from which a class can inherit, with functions that return an object's plain value."""
 
 
-def _base_of(kind: type) -> type:
+def base_of(kind: type) -> Any:
+    """Return the nearest base class that is not defined in Python."""
     return next(base for base in kind.__mro__ if not base.__flags__ & _DEFINED_IN_PYTHON)
 
 
@@ -427,7 +448,7 @@ def reduced_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dic
     """Return the function that makes the class, its arguments, the class's attributes, and what
     :func:`set_state` needs besides them."""
     kind = type(value)
-    installed = next(one for one in kind.__mro__ if not _is_by_user(one) and one is not _OF_TYPED)
+    installed = next(one for one in kind.__mro__ if not is_by_user(one) and one is not _OF_TYPED)
     origin = ClassOrigin(kind, installed, _informed(value))
     extra = {"installed": installed}
     if issubclass(value, enum.Enum):
@@ -460,7 +481,7 @@ def made_of(value: Any) -> tuple[Any, tuple[Any, ...]] | None:
     generic = vars(value).get("__pydantic_generic_metadata__")
     if generic and generic["origin"] is not None:
         return operator.getitem, (generic["origin"], generic["args"])
-    if issubclass(value, type) and not _is_by_user(value):  # C code keeps it to itself
+    if issubclass(value, type) and not is_by_user(value):  # C code keeps it to itself
         members = [*vars(sys.modules[value.__module__]).values()]
         return next(((type, (member,)) for member in members if type(member) is value), None)
     ctypes = sys.modules.get("ctypes")
@@ -530,7 +551,8 @@ def _with_layout(attributes: dict[str, Any]) -> dict[str, Any]:
     return {**kept, "_fields_": fields}
 
 
-def _is_by_user(value: type) -> bool:
+def is_by_user(value: type) -> bool:
+    """Whether the user's own code defines the class."""
     module = sys.modules.get(value.__module__)
     return module is None or is_own(module)
 
@@ -538,7 +560,7 @@ def _is_by_user(value: type) -> bool:
 def _informed(value: type) -> type | None:
     for base in value.__mro__[1:]:
         if "__init_subclass__" in vars(base):
-            return base if _is_by_user(base) else None
+            return base if is_by_user(base) else None
     return None
 
 
@@ -655,7 +677,7 @@ def _reduced_enum(
 
 def _layout(kind: type) -> Any:
     """Return the nearest type with a ``__new__`` that is not the user's own."""
-    return next(one for one in kind.__mro__ if "__new__" in vars(one) and not _is_by_user(one))
+    return next(one for one in kind.__mro__ if "__new__" in vars(one) and not is_by_user(one))
 
 
 def _content(member: Any, layout: Any) -> tuple[Any, ...]:

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.late import Late
-from map_reduce.pickling import PROTOCOL, objects, rebuild
+from map_reduce.pickling import PROTOCOL, markers, objects, rebuild
 from map_reduce.pickling.functions import (
     globals_of,
     is_sent_by_value,
@@ -89,6 +89,8 @@ class Pickler(pickle.Pickler):
             return self._reduce_class(value)
         if issubclass(kind, types.ModuleType):
             return self._reduce_module(value)
+        if id(value) in markers.TOKENS and (marker := markers.reduced(value)) is not NotImplemented:
+            return marker
         if kind.__name__ == "JSONDecoder" and kind.__module__ == "json.decoder":
             return _reduce_json_decoder(self, value)  # by name: small jobs do not load json
         if kind.__dictoffset__ and "__wrapped__" in object.__getattribute__(value, "__dict__"):
@@ -122,6 +124,8 @@ class Pickler(pickle.Pickler):
     def _place(self, value: Any) -> Any:
         """Return the module that has the object under its name, and that name; None if there is
         none."""
+        if id(value) in rebuild.HERE.from_items:
+            return None  # another worker would import it without the script's changes
         name = getattr(value, "__qualname__", None) or getattr(value, "__name__", None)
         return place_of(value, name)
 
@@ -134,12 +138,12 @@ class Pickler(pickle.Pickler):
                     return reduced
             elif not is_own(owner_of(function.__globals__)):
                 return NotImplemented
-        return _replaced(function) or self.function_by_value(function)
+        return replaced_original(function) or self.function_by_value(function)
 
     def _reduce_class(self, value: type) -> Any:
         place = self._place(value)
         if place is None:
-            return _replaced(value) or self.class_by_value(value)
+            return replaced_original(value) or self.class_by_value(value)
         if is_own(place[0]) and not is_sent_by_value(place[0]):
             reduced = self.of_own(value, *place)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
@@ -297,7 +301,7 @@ class Pickler(pickle.Pickler):
         """
         owner, name = method.__self__, method.__name__
         if isinstance(owner, types.ModuleType):
-            return _replaced(method) or NotImplemented
+            return replaced_original(method) or NotImplemented
         if Broadcast in type(owner).__mro__:  # it arrives as another class, with other methods
             return getattr, (owner, name)
         if owner is None or isinstance(owner, type):
@@ -394,7 +398,7 @@ def _reduce_marker(value: object) -> Any:
     objects share, to its name if an installed module has it."""
     module, name = _markers(len(sys.modules)).get(id(value), ("", ""))
     if getattr(sys.modules.get(module), name, None) is not value:
-        return NotImplemented
+        return markers.reduced(value) if type(value) is object else NotImplemented
     return getattr, (sys.modules[module], name)
 
 
@@ -448,7 +452,7 @@ def _held_elsewhere(kind: type) -> Any:
     return None if module is None else (getattr, (module, kind.__name__))
 
 
-def _replaced(value: Any) -> Any:
+def replaced_original(value: Any) -> Any:
     """Return how to find a function or class of an installed module that the script has replaced
     with one of its own, which may use it; None for others."""
     module = sys.modules.get(value.__module__ or "")

@@ -61,6 +61,10 @@ class Here:
         """What installed modules had in place of the script's own functions and classes."""
         self.stated: dict[str, Any] = {}
         """Classes that were made by running their statement, by identifier."""
+        self.from_items: dict[int, Any] = {}
+        """Classes and functions that came with items and replace those of a module, by ``id``."""
+        self.restorer: Any = None
+        """Has the objects of the user's modules for the functions that are being unpickled."""
         self.is_private = False
         """Whether this process has the script's environment variables."""
         self.variables: Mapping[str, str | None] = {}
@@ -466,12 +470,25 @@ def known(module_name: str, file: str | None, qualname: str, definition: bytes |
         found: Any = module or importlib.import_module(module_name)
         try:
             for name in qualname.split("."):
-                found = getattr(found, name)
-            return found
+                owner, found = found, getattr(found, name)
         except AttributeError:
             if definition is None:
                 raise
+        else:
+            if definition is not None and _lacks_state(module_name, found):
+                found = pickle.loads(definition)
+                HERE.from_items[id(found)] = found
+                setattr(owner, name, found)  # so that plain pickle finds it
+            return found
     return pickle.loads(definition)
+
+
+def _lacks_state(module_name: str, value: Any) -> bool:
+    """Whether a worker has imported the object from a module that did not come with the job, and so
+    has not the script's changes. Its definition has them, if it can be made from that."""
+    if not HERE.is_worker or module_name in HERE.files or id(value) in HERE.from_items:
+        return False
+    return not (isinstance(value, type) and objects.makers_of(value))
 
 
 def make_struct(

@@ -1,0 +1,483 @@
+"""Record the whole state of the user's modules as a graph (``pickling/state.py``)."""
+
+from __future__ import annotations
+
+import dis
+import enum
+import functools
+import io
+import marshal
+import os
+import sys
+import types
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Protocol
+
+from map_reduce.client.sources import inner_code, names_in
+from map_reduce.late import Late
+from map_reduce.pickling import markers, objects, state, unsent
+from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
+from map_reduce.pickling.functions import is_sent_by_value, place_of
+from map_reduce.pickling.markers import ATOMS
+from map_reduce.pickling.objects import MAINS, is_own
+from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replaced_original
+from map_reduce.pickling.state import KEEP, Node, Piece, PieceReference
+from map_reduce.tuples import NamedTuple
+
+TYPE_CHECKING = False  # as in ``environment.py``
+if TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+else:
+    machinery = Late("cloudpickle.cloudpickle")
+
+ENTRIES_MAX = 100
+"""The entries of a larger container are pickled together, which is faster than a node for each."""
+LEVELS_MAX = 6
+NODES_MAX = 5000
+"""Containers are also pickled if they are nested more deeply, or after this many others."""
+ATOM_BYTES_MAX = 4096
+LARGE_BYTES = 16 << 20
+"""Of a larger value that no function names, only a digest is sent."""
+
+
+class Sender(Protocol):
+    """Collects everything else that a job needs."""
+
+    def pickler(self, file: Any) -> Pickler:
+        """Return a pickler that notes the modules that it refers to."""
+
+    def imports(self, name: str) -> bool:
+        """Send a module, and return whether workers make it from its source."""
+
+    def run(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
+        """Note what the code needs when it runs."""
+
+    def global_value(self, value: Any) -> Any:
+        """Return the object that is sent for a global variable with this value."""
+
+
+class _Place(NamedTuple):
+    """Where an object was found first."""
+
+    name: str
+    variable: str
+    """The last name of a variable or attribute in ``name``."""
+    level: int = 0
+    """The number of containers and instances around the object."""
+    installed_level: int = 0
+    """The number of those that are instances of installed classes."""
+
+
+class _Writer(NamedTuple):
+    file: state.PieceFile
+    pickler: Pickler
+    references: state.References
+    size: int
+    digest: bytes
+
+
+class Snapshot:
+    """The graph of the modules that were added.
+
+    Args:
+        assigned: the module attributes to which the script's code assigns, such as "db.connection".
+    """
+
+    def __init__(self, sender: Sender, bytes_max: int, assigned: set[str]) -> None:
+        self._sender = sender
+        self._bytes_max = bytes_max
+        self._assigned = assigned
+        self._installed = state.installed_globals()
+        self._nodes: list[Node] = []
+        self._values: list[Any] = []  # kept alive, so that no other object gets their id
+        self._numbers: dict[int, int] = {}
+        self._known: dict[int, int | PieceReference] = {}  # the objects that pieces can refer to
+        self._new: deque[tuple[int, _Place]] = deque()
+        self._unpickled: deque[tuple[int, _Place]] = deque()
+        self._writers: list[_Writer] = []
+        self._shared: set[int | PieceReference] = set()
+        self._containers = 0
+
+    def add(self, modules: Iterable[types.ModuleType]) -> None:
+        """Add modules, and everything that they refer to."""
+        for module in modules:
+            self._part(module, _Place(module.__name__, ""))
+        while self._new or self._unpickled:
+            # Pieces come last, so that they refer to nodes instead of containing their objects.
+            describe = self._describe if self._new else self._pickle
+            number, place = (self._new or self._unpickled).popleft()
+            node = describe(number, self._values[number], place)
+            self._nodes[number] = node._replace(
+                is_installed=id(self._values[number]) in self._installed
+            )
+
+    def reference_to(self, value: Any) -> int | PieceReference | None:
+        """Return how the functions of the job refer to an object of the graph; None for other
+        objects, and for those that pickle finds by name."""
+        reference = self._known.get(id(value))
+        kind = type(value)
+        if reference is None or issubclass(kind, types.ModuleType | enum.Enum):
+            return None
+        if issubclass(kind, type | types.FunctionType) and place_of(value) is not None:
+            return None
+        self._shared.add(reference)
+        return reference
+
+    def reached(self, names: set[str]) -> tuple[set[str], set[int]]:
+        """Return the names and the pieces that code with these names can get to."""
+        names, pieces = {*names}, set()
+        variables: dict[Any, list[Any]] = defaultdict(list)
+        for node in self._nodes:
+            for name, part in node.parts if node.form == state.MODULE else ():
+                variables[name].append(part)
+        owners = {node.piece: number for number, node in enumerate(self._nodes)}
+
+        def parts_for(references: Iterable[Any]) -> list[tuple[int]]:
+            return [(one if type(one) is int else owners[one[0]],) for one in references]
+
+        todo = [*parts_for(self._shared), *(part for name in names for part in variables[name])]
+        seen = {KEEP}
+        while todo:
+            part = todo.pop()
+            if type(part) is not tuple or part in seen:
+                continue
+            seen.add(part)
+            node, value = self._nodes[part[0]], self._values[part[0]]
+            if node.form != state.MODULE:
+                todo += (one for entry in node.parts for one in entry)
+            if node.form == state.INSTANCE:
+                todo.append(node.detail[2])
+            if node.form == state.CLASS:
+                todo += ((self._numbers[id(b)],) for b in value.__mro__ if id(b) in self._numbers)
+            if node.piece is not None:
+                pieces.add(node.piece)
+                todo += parts_for(self._writers[node.piece].references.used)
+            if node.form == state.FUNCTION:
+                new = names_in(value.__code__) - names
+                names |= new
+                todo += (part for name in new for part in variables[name])
+        return names, pieces
+
+    def finish(self, needed: set[int], spare_bytes: int) -> state.State:
+        """Return the graph.
+
+        Args:
+            needed: the pieces that are sent whatever their size.
+            spare_bytes: the size up to which each other piece is sent.
+
+        Raises:
+            TooLarge: the needed pieces are larger than the limit.
+        """
+        left = self._bytes_max - sum(self._writers[number].size for number in needed)
+        if left < 0:
+            raise state.TooLarge
+        used = self._shared.union(*(writer.references.used for writer in self._writers))
+        exported = defaultdict(list)
+        for reference in used:
+            if isinstance(reference, tuple):
+                exported[reference[0]].append(reference[1])
+        pieces = []
+        for number, (file, pickler, references, size, digest) in enumerate(self._writers):
+            data = None
+            if number in needed or size <= min(left, spare_bytes):
+                left -= 0 if number in needed else size
+                contained = [*references.contained.values()]
+                indexes = [0, *exported[number]] if contained else []
+                pickler.persistent_id = _nothing  # type: ignore[method-assign,assignment]
+                pickler.dump({index: contained[index] for index in indexes})
+                data = None if file.chunks is None else b"".join(file.chunks)
+            pieces.append(Piece(data, size, digest))
+        return state.State(self._nodes, pieces)
+
+    # -------------------------------------------------------------- nodes
+
+    def _part(self, value: Any, place: _Place) -> Any:
+        kind = type(value)
+        if kind in ATOMS and (kind not in (str, bytes) or len(value) <= ATOM_BYTES_MAX):
+            return value
+        if id(value) not in self._numbers:
+            self._numbers[id(value)] = len(self._nodes)
+            self._new.append((len(self._nodes), place))
+            self._nodes.append(Node(state.PICKLED, place.name))
+            self._values.append(value)
+        return (self._numbers[id(value)],)
+
+    def _describe(self, number: int, value: Any, place: _Place) -> Node:
+        if (name := self._name_of(value)) is not None:
+            return Node(state.NAMED, place.name, name)
+        form = self._form_of(value)
+        if form == state.PICKLED:
+            self._unpickled.append((number, place))
+            return Node(form, place.name)
+        if form != state.COMPOSED:
+            self._known[id(value)] = number
+        token = markers.register(value) if markers.is_marker(value) else None
+        node = Node(form, place.name, self._detail_of(form, value, place), token=token)
+        if form == state.MARKER:
+            return node
+        if form == state.CLASS and node.detail[1] is not None:
+            self._unpickled.append((number, place))
+        if form in (state.INSTANCE, state.MAPPING, state.COLLECTION):
+            is_large = form != state.INSTANCE and len(value) > ENTRIES_MAX
+            self._containers += bool(place.level)
+            is_deep = place.level > LEVELS_MAX or (place.level and self._containers > NODES_MAX)
+            if is_large or is_deep or type(value) is set:
+                self._unpickled.append((number, place))
+                return node
+        return node._replace(parts=self._parts(form, value, place))
+
+    def _name_of(self, value: Any) -> tuple[str, str] | None:
+        """Return the module and name of an object that workers get from an installed module."""
+        kind = type(value)
+        if issubclass(kind, types.ModuleType):
+            is_named = sys.modules.get(value.__name__) is value and not is_own(value)
+            return (value.__name__, "") if is_named else None
+        if issubclass(kind, type | types.FunctionType):
+            place = place_of(value)
+            if place is None or is_own(place[0]) or is_sent_by_value(place[0]):
+                return None
+            is_users = kind is types.FunctionType and is_own(owner_of(value.__globals__))
+            return None if is_users else (place[0].__name__, place[1])
+        home = self._installed.get(id(value))
+        is_proxy = hasattr(kind, "__getattr__") and not objects.is_by_user(kind)
+        return home if home and (is_proxy or home[0] in ("sys", "os", "posix")) else None
+
+    def _form_of(self, value: Any) -> int:
+        kind: Any = type(value)
+        if id(value) in self._known:  # it is inside a piece
+            return state.PICKLED
+        if issubclass(kind, types.ModuleType):
+            is_listed = sys.modules.get(value.__name__) is value
+            return state.MODULE if is_listed and self._is_imported(value) else state.PICKLED
+        if issubclass(kind, type):
+            is_imported = self._is_imported(sys.modules.get(value.__module__))
+            return state.CLASS if is_imported and not objects.made_of(value) else state.PICKLED
+        if kind is types.FunctionType:
+            return self._form_of_function(value)
+        if kind is object:
+            return state.PICKLED if id(value) in self._installed else state.MARKER
+        if kind in state.COMPOSITIONS:
+            is_large = kind is tuple and len(value) > ENTRIES_MAX
+            is_foreign = kind is types.MethodType and not objects.is_by_user(type(value.__self__))
+            is_foreign |= hasattr(kind, "cache_info") and not is_own(
+                sys.modules.get(value.__module__)
+            )
+            return state.PICKLED if is_large or is_foreign else state.COMPOSED
+        if kind is types.CellType:
+            return state.CELL
+        if kind in state.MAPPINGS or kind in state.COLLECTIONS:
+            return state.MAPPING if kind in state.MAPPINGS else state.COLLECTION
+        if issubclass(kind, enum.Enum):
+            is_member = value._name_ in kind.__members__ and self._is_imported(
+                sys.modules.get(kind.__module__)
+            )
+            return state.INSTANCE if is_member else state.PICKLED
+        is_plain = markers.is_marker_class(kind) and not objects.makers_of(kind)
+        is_plain = is_plain and all(map(objects.is_by_user, _bases_with_state(kind)))
+        return state.INSTANCE if is_plain or kind is types.SimpleNamespace else state.PICKLED
+
+    def _form_of_function(self, function: types.FunctionType) -> int:
+        if dispatched_by(function) is not None:
+            return state.PICKLED if function.__module__ in MAINS else state.DISPATCHER
+        owner = owner_of(function.__globals__)
+        if owner is None or function.__module__ in MAINS or replaced_original(function):
+            return state.PICKLED
+        if not is_own(owner):  # a decorator of an installed package has made it
+            return state.FUNCTION
+        if not self._is_imported(owner):
+            return state.PICKLED
+        self._sender.run(function.__code__, function.__globals__)
+        return state.FUNCTION
+
+    def _is_imported(self, module: types.ModuleType | None) -> bool:
+        if module is None or module.__name__ in MAINS or not is_own(module):
+            return False
+        return self._sender.imports(module.__name__)
+
+    def _detail_of(self, form: int, value: Any, place: _Place, refusal: str = "") -> Any:
+        kind = type(value)
+        if form == state.MODULE:
+            return value.__name__
+        if form == state.CLASS:
+            for base in value.__bases__:
+                self._part(base, _Place(base.__qualname__, ""))
+            identifier = None if place_of(value) else machinery._get_or_create_tracker_id(value)
+            return (value.__module__, value.__qualname__), identifier
+        if form == state.FUNCTION:
+            return value.__globals__["__name__"], marshal.dumps(value.__code__)
+        if form == state.COMPOSED:
+            return kind.__module__, kind.__qualname__
+        if form not in (state.INSTANCE, state.MAPPING, state.COLLECTION):
+            return None
+        variant = value.maxlen if kind is deque else None
+        variant = value._name_ if issubclass(kind, enum.Enum) else variant
+        factory = self._part(value.default_factory, place) if kind is defaultdict else None
+        name = kind.__module__, kind.__qualname__
+        return name, variant, self._part(kind, place), factory, refusal
+
+    def _parts(self, form: int, value: Any, place: _Place) -> list[tuple[Any, Any]]:
+        is_data = form in (state.INSTANCE, state.MAPPING, state.COLLECTION) or type(value) is tuple
+        level = place.level + 1 if is_data else 0
+        is_kept = _kept_by(form, value)
+        parts = []
+        for key, held in state.entries_of(form, value):
+            if form == state.FUNCTION and type(key) is int:
+                variable = value.__code__.co_freevars[key]
+                name = f"the variable {variable!r} of {place.name}"
+            elif form in (state.CELL, state.COMPOSED) and not is_data:
+                name, variable = place.name, place.variable
+            elif type(key) is str and form != state.MAPPING:
+                name, variable = f"{place.name}.{key}", key
+            else:
+                shown = repr(key)[:40] if type(key) in ATOMS else "…"
+                name, variable = f"{place.name}[{shown}]", place.variable
+            inner = _Place(name, variable, level, place.installed_level)
+            if is_kept(key, held):
+                parts.append((key, KEEP))
+                continue
+            part = self._part(held, inner)
+            parts.append((self._part(key, inner), part))
+        return parts
+
+    # -------------------------------------------------------------- pieces
+
+    def _pickle(self, number: int, value: Any, place: _Place) -> Node:
+        node = self._nodes[number]
+        try:
+            return node._replace(piece=self._piece_for(node, value, place))
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+            failure = str(error)
+        if node.form == state.CLASS:
+            return node
+        if node.form != state.PICKLED:
+            return node._replace(parts=self._parts(node.form, value, place))
+        signature = unsent.signature_of(value)
+        reason = (
+            f"it is a {signature[0]}, which cannot be pickled ({failure}), and the import of its "
+            "module does not make the same one"
+        )
+        is_users = objects.is_by_user(type(value))
+        if place.installed_level < DEPTH_MAX and _is_attributes_only(value):
+            self._known[id(value)] = number
+            inner = place._replace(installed_level=place.installed_level + (not is_users))
+            detail = self._detail_of(state.INSTANCE, value, place, reason)
+            return Node(
+                state.INSTANCE, place.name, detail, self._parts(state.INSTANCE, value, inner)
+            )
+        if place.name in self._assigned and len(signature) == 1:
+            signature = ()  # nothing shows that the import makes an equal one
+        is_optional = place.installed_level > 0 or place.variable in self._made_on_demand()
+        return Node(state.UNSENT, place.name, (signature, reason, is_optional))
+
+    def _piece_for(self, node: Node, value: Any, place: _Place) -> int:
+        is_contents = node.form not in (state.PICKLED, state.CLASS)
+        content = state.contents_of(node.form, value) if is_contents else value
+        if node.form == state.PICKLED and not place.level:
+            content = self._sender.global_value(value)
+        if type(value) is io.TextIOWrapper and os.fstat(value.fileno()).st_size > LARGE_BYTES:
+            raise ValueError("the file is too large to be copied")
+        file, references = state.PieceFile(2 * self._bytes_max), state.References(self._known)
+        pickler = self._sender.pickler(file)
+        if not (is_contents and state.is_flat(content)):
+            pickler.persistent_id = references.persistent_id  # type: ignore[method-assign]
+        defined = self._known.pop(id(value)) if node.form == state.CLASS else None
+        try:
+            pickler.dump(content)
+        finally:
+            if defined is not None:
+                self._known[id(value)] = defined
+        number = len(self._writers)
+        self._writers.append(_Writer(file, pickler, references, file.size, file.hash.digest()))
+        self._known.update((key, (number, at)) for at, key in enumerate(references.contained))
+        return number
+
+    def _made_on_demand(self) -> set[str]:
+        """Return the variables that the modules fill when they are first needed."""
+        codes = (
+            value.__code__
+            for node, value in zip(self._nodes, self._values, strict=True)
+            if node.form == state.FUNCTION and node.detail[0] not in sys.stdlib_module_names
+        )
+        return {name for code in codes for name in _filled_on_demand(code)}
+
+
+def _nothing(value: Any) -> None:
+    """Return no persistent id."""
+
+
+def _bases_with_state(kind: type) -> Iterator[type]:
+    return (base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing"))
+
+
+def _is_attributes_only(value: Any) -> bool:
+    """Whether the attributes of an object that does not pickle can be sent one by one."""
+    kind = type(value)
+    is_of_python = kind.__module__.partition(".")[0] in _OF_THE_PROCESS
+    return objects.base_of(kind) is object and not is_of_python and has_plain_state(value)
+
+
+_OF_THE_PROCESS = frozenset(
+    ("threading", "logging", "multiprocessing", "concurrent", "asyncio", "subprocess", "tempfile")
+)
+
+
+def _kept_by(form: int, owner: Any) -> Callable[[Any, Any], bool]:
+    """Return a test for entries that Python or an installed package makes during the import."""
+    if form == state.MODULE:
+        return lambda name, value: (
+            value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value
+        )
+    if form == state.INSTANCE and issubclass(type(owner), enum.Enum):
+        return lambda name, value: name.startswith("_") and name.endswith("_")
+    if form != state.CLASS:
+        return lambda key, value: False
+    makers = objects.makers_of(owner)
+
+    def is_kept(name: str, value: Any) -> bool:
+        kind = type(value)
+        function = getattr(value, "__func__", None) if kind in state.COMPOSITIONS else value
+        if type(function) is types.FunctionType:
+            is_generated = function.__code__.co_filename.startswith("<")
+            module = owner_of(function.__globals__)
+            if module is None or (is_generated and module.__name__ not in MAINS):
+                return True
+            return not is_own(module) and (
+                module.__name__.partition(".")[0] in makers or name.startswith("__")
+            )
+        if name.startswith("__") or name in ("_abc_impl", "_is_protocol", "_field_defaults"):
+            return True
+        if issubclass(owner, enum.Enum) and name.startswith("_") and name.endswith("_"):
+            return True
+        if kind is property:
+            return bool(makers)
+        is_descriptor = hasattr(kind, "__get__") and not objects.is_by_user(kind)
+        return is_descriptor or kind.__module__.partition(".")[0] in makers
+
+    return is_kept
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
+    """Return the variables that a function tests and then fills, as in ``if db is None: db = …``.
+
+    Workers can make such a value themselves, so it is no error if it cannot be sent.
+    """
+    found: set[str] = set()
+    for part in inner_code(code):
+        read: set[str] = set()
+        tested: set[str] = set()
+        arguments = part.co_varnames[: part.co_argcount]
+        steps = [*dis.get_instructions(part)]
+        for at, step in enumerate(steps):
+            if step.opname.startswith("LOAD_") and type(step.argval) is str:
+                read.add(step.argval)
+            elif "JUMP" in step.opname or step.opname == "CHECK_EXC_MATCH":
+                tested |= read
+            elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
+                found |= tested & {step.argval}
+            elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
+                found |= tested & {steps[at - 2].argval, steps[at - 1].argval}
+    return frozenset(found)

@@ -1,0 +1,123 @@
+"""Keep the identity of markers, such as ``DELETED = object()``, in all processes of a job.
+
+A marker is pickled with a token, and each process has one object for each token. Every ``object()``
+is a marker. An instance of a user's class is one if its attributes are immutable and it was
+registered: the client registers the instances that it sends with the functions. If such an instance
+arrives with other attributes than the registered one has, it is a copy, so no change is lost.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import types
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+
+from map_reduce.pickling import objects
+
+ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
+"""Types whose values are immutable and contain no other objects."""
+
+_objects: dict[str, Any] = {}
+TOKENS: dict[int, str] = {}
+"""The tokens of registered markers, by ``id``."""
+
+
+def token_of(value: Any) -> str | None:
+    """Return the token of a registered marker, or None for any other object."""
+    return TOKENS.get(id(value))
+
+
+def find(token: str) -> Any:
+    """Return the marker that this process has for the token, or None."""
+    return _objects.get(token)
+
+
+def register(value: Any, token: str | None = None) -> str:
+    """Register a marker for the life of this process, and return its token."""
+    token = TOKENS.setdefault(id(value), token or os.urandom(12).hex())
+    _objects.setdefault(token, value)
+    return token
+
+
+def is_marker(value: Any) -> bool:
+    """Whether the object can be registered."""
+    kind: Any = type(value)
+    return kind is object or (is_marker_class(kind) and _is_immutable(_state_of(value)))
+
+
+@lru_cache(maxsize=1024)
+def is_marker_class(kind: Any) -> bool:
+    """Whether this is a user's class whose instances consist only of their attributes."""
+    return (
+        objects.is_by_user(kind)
+        and objects.base_of(kind) is object
+        and objects.has_default_pickling(kind)
+        and not hasattr(kind, "__del__")
+    )
+
+
+def register_by_name(module: types.ModuleType) -> None:
+    """Register the markers of a module that only workers import. Their names are their tokens."""
+    for name, value in _members_of(module):
+        if is_marker(value):
+            register(value, f"{module.__name__}:{name}")
+
+
+def _members_of(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
+    for name, value in [*vars(module).items()]:
+        yield name, value
+        if issubclass(type(value), type) and value.__module__ == module.__name__:
+            yield from ((f"{name}.{inner}", one) for inner, one in [*vars(value).items()])
+
+
+def reduced(value: Any) -> Any:
+    """Return how to pickle a marker; NotImplemented for an instance that is not one."""
+    if type(value) is object:
+        return load_object, (register(value),)
+    token = TOKENS.get(id(value))
+    if token is None or not is_marker(value):
+        return NotImplemented
+    _, arguments, state, *_ = objects.reduced(value)
+    return load_instance, (token, arguments, state)
+
+
+def load_object(token: str) -> Any:
+    """Return this process's ``object()`` for the token."""
+    found = _registered(token)
+    if found is None:
+        register(object(), token)
+    return _objects[token]
+
+
+def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
+    """Return this process's instance for the token, or a copy if its attributes differ."""
+    found = _registered(token)
+    if type(found) is arguments[1] and repr(_state_of(found)) == repr(_flat(state)):
+        return found
+    made = objects.make(*arguments)
+    objects.fill(made, state)
+    if found is None:
+        register(made, token)
+    return made
+
+
+def _registered(token: str) -> Any:
+    module, _, name = token.partition(":")
+    if name and token not in _objects:
+        register_by_name(importlib.import_module(module))
+    return _objects.get(token)
+
+
+def _state_of(value: Any) -> tuple[Any, ...]:
+    return _flat(objects.attributes_and_slots(value))
+
+
+def _flat(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
+    return (*state[0].items(), *state[1].items())
+
+
+def _is_immutable(value: Any) -> bool:
+    return type(value) in ATOMS or (type(value) is tuple and all(map(_is_immutable, value)))

@@ -1,0 +1,446 @@
+"""Give the modules that a worker has imported the state that they had in the script.
+
+First, nodes (``state.py``) are paired with the objects that the imports have made in the same
+places. No object is paired twice, so a variable that the script has given a new value does not
+change the old one. Then paired objects are updated in place, because installed packages can refer
+to them too, and the others are made anew.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import functools
+import importlib
+import io
+import marshal
+import pickle
+import sys
+import types
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from typing import Any
+
+from map_reduce.late import Late
+from map_reduce.pickling import PROTOCOL, markers, objects, state, unsent
+from map_reduce.pickling.changes import has_plain_state
+from map_reduce.pickling.markers import ATOMS
+from map_reduce.pickling.rebuild import HERE
+from map_reduce.pickling.state import KEEP, Node, PieceReference, State
+
+TYPE_CHECKING = False  # as in ``environment.py``
+if TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+
+    from map_reduce.pickling import pickler
+else:
+    machinery = Late("cloudpickle.cloudpickle")
+    pickler = Late("map_reduce.pickling.pickler")
+
+_ABSENT: Any = object()
+_NESTING_MAX = 20
+"""How many levels of an object are filled at once when it is needed as a key or in a pickle."""
+_OF_THREADS = frozenset(("threading", "queue", "logging", "concurrent", "multiprocessing"))
+"""Objects of these packages are never changed in place, because a thread can be using them."""
+
+
+class Restorer:
+    """Makes the objects of a state."""
+
+    def __init__(self, given: State) -> None:
+        self._nodes = given.nodes
+        self._pieces = given.pieces
+        self._objects: dict[int, Any] = {}
+        self._paired: dict[int, Any] = {}
+        self._known: dict[int, int | PieceReference] = {}  # by ``id``
+        self._unfilled: dict[int, None] = {}
+        self._loaded: dict[int, dict[int, Any]] = {}
+        self._piece_nodes = {node.piece: number for number, node in enumerate(given.nodes)}
+        self._installed: dict[int, Any] = {}
+
+    def restore(self) -> None:
+        """Change the imported modules."""
+        self._installed = state.installed_globals()
+        modules = [n for n, node in enumerate(self._nodes) if node.form == state.MODULE]
+        self._pair(((number,), sys.modules.get(self._nodes[number].detail)) for number in modules)
+        self._fill_all()
+
+    def shared(self, reference: int | PieceReference) -> Any:
+        """Return an object that the functions of the job share with the modules."""
+        value = self._referred_to(reference)
+        self._fill_all()
+        return value
+
+    def _fill_all(self) -> None:
+        while self._unfilled:
+            self._fill(next(reversed(self._unfilled)))
+
+    # -------------------------------------------------------------- pairing
+
+    def _pair(self, roots: Iterable[tuple[Any, Any]]) -> None:
+        todo = deque(roots)
+        while todo:
+            part, there = todo.popleft()
+            if type(part) is not tuple or part == KEEP or there is _ABSENT:
+                continue
+            (number,) = part
+            node = self._nodes[number]
+            if number in self._paired or number in self._objects or not self._fits(node, there):
+                continue
+            self._paired[number] = there
+            if node.form <= state.COLLECTION or node.form == state.MARKER:
+                self._adopt(number, there)
+            if node.form == state.FUNCTION:
+                for key, cell in node.parts:  # at once, so that no other function takes them
+                    if type(key) is int and cell[0] not in self._objects:
+                        self._paired[cell[0]] = there.__closure__[key]
+                        self._adopt(cell[0], there.__closure__[key])
+                        todo += self._children(self._nodes[cell[0]], there.__closure__[key])
+            todo += self._children(node, there)
+
+    def _children(self, node: Node, there: Any) -> Iterable[tuple[Any, Any]]:
+        """Return the parts of a node with the objects in their places."""
+        if not node.parts:
+            return ()
+        entries = state.entries_of(node.form, there)
+        by_key = {key: value for key, value in entries if type(key) in ATOMS}
+        others = (value for key, value in entries if type(key) not in ATOMS)
+        return [
+            (part, next(others, _ABSENT) if type(key) is tuple else by_key.get(key, _ABSENT))
+            for key, part in node.parts
+        ]
+
+    def _fits(self, node: Node, there: Any) -> bool:
+        """Whether an object of this process can become that of the node."""
+        form, kind = node.form, type(there)
+        if id(there) in self._known:
+            return False
+        if node.token is not None and markers.find(node.token) is not None:
+            return markers.find(node.token) is there
+        if form == state.UNSENT:
+            return bool(unsent.signature_of(there) == node.detail[0])
+        if form in (state.MODULE, state.PICKLED):
+            return there is not None
+        if form == state.CLASS:
+            return issubclass(kind, type) and _name_of(there) == node.detail[0]
+        if form == state.FUNCTION:
+            return kind is types.FunctionType and self._is_same_function(node, there)
+        if form == state.DISPATCHER:
+            return kind is types.FunctionType and pickler.dispatched_by(there) is not None
+        if form == state.COMPOSED:
+            return _name_of(kind) == node.detail
+        if id(there) in self._installed and not node.is_installed:
+            return False
+        if form == state.MARKER:
+            return kind is object and markers.token_of(there) is None
+        if form in (state.INSTANCE, state.MAPPING, state.COLLECTION):
+            limit = there.maxlen if kind is deque else None
+            is_member = issubclass(kind, enum.Enum)
+            return bool((_name_of(kind), there._name_ if is_member else limit) == node.detail[:2])
+        return False
+
+    def _is_same_function(self, node: Node, there: types.FunctionType) -> bool:
+        module, code = node.detail
+        if there.__globals__.get("__name__") != module or there.__code__ != marshal.loads(code):
+            return False
+        cells = [part[0] for key, part in node.parts if type(key) is int]
+        return all(
+            self._objects.get(number, cell) is cell and self._known.get(id(cell), number) == number
+            for number, cell in zip(cells, there.__closure__ or (), strict=True)
+        )
+
+    def _adopt(self, number: int, value: Any) -> None:
+        node = self._nodes[number]
+        self._objects[number] = value
+        if type(value) is unsent.Placeholder:
+            return
+        if node.form <= state.COLLECTION or node.form == state.MARKER:
+            self._known[id(value)] = number
+        if node.form <= state.COLLECTION:
+            self._unfilled[number] = None
+        if node.token is not None:
+            markers.register(value, node.token)
+        if node.form == state.CLASS and node.detail[1] is not None and HERE.is_worker:
+            machinery._lookup_class_or_track(node.detail[1], value)
+            HERE.filled.add(value)
+
+    # -------------------------------------------------------------- making
+
+    def _value(self, part: Any) -> Any:
+        """Return the object for a part. It is filled later."""
+        if type(part) is not tuple:
+            return part
+        (number,) = part
+        if number not in self._objects:
+            node = self._nodes[number]
+            try:
+                value = self._make(number, node)
+            except MemoryError:
+                raise
+            except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+                value = _unloadable(node, error)
+            self._adopt(number, value)
+        return self._objects[number]
+
+    def _complete(self, part: Any, levels: int = _NESTING_MAX) -> Any:
+        """Return the object for a part, with its contents."""
+        value = self._value(part)
+        is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
+        if is_data and levels and part[0] in self._unfilled:
+            self._fill(part[0], levels - 1)
+        return value
+
+    def _make(self, number: int, node: Node) -> Any:
+        form, there = node.form, self._paired.get(number, _ABSENT)
+        if form == state.MODULE:
+            return importlib.import_module(node.detail)
+        if form == state.NAMED:
+            return _find(*node.detail)
+        if form == state.MARKER:
+            return markers.load_object(str(node.token))
+        if form == state.CELL:
+            return types.CellType()
+        if form == state.UNSENT:
+            return unsent.Placeholder(node.name, node.detail[1]) if there is _ABSENT else there
+        if form == state.PICKLED:
+            return self._unpickled(node, there)
+        if form == state.CLASS:
+            return _find(*node.detail[0]) if node.piece is None else self._load(node.piece)
+        if form == state.FUNCTION:
+            module, code = node.detail
+            cells = tuple(self._value(part) for key, part in node.parts if type(key) is int)
+            namespace = vars(importlib.import_module(module))
+            return types.FunctionType(marshal.loads(code), namespace, None, None, cells)
+        if form == state.DISPATCHER:
+            return functools.singledispatch(self._value(dict(node.parts)["__wrapped__"]))
+        if form == state.COMPOSED:
+            return self._composed(node, there)
+        return self._empty(node)
+
+    def _composed(self, node: Node, there: Any) -> Any:
+        parts = [self._complete(part) for _, part in node.parts]
+        if there is not _ABSENT:
+            present = [value for _, value in state.entries_of(node.form, there)]
+            if len(present) == len(parts) and all(map(_is_same, present, parts)):
+                return there
+        kind = next(one for one in state.COMPOSITIONS if _name_of(one) == node.detail)
+        return state.COMPOSITIONS[kind][1](*parts)
+
+    def _empty(self, node: Node) -> Any:
+        _, variant, kind_part, _, refusal = node.detail
+        if refusal:
+            return unsent.Placeholder(node.name, refusal)
+        if node.token is not None and (known := markers.find(node.token)) is not None:
+            return known
+        kind = self._value(kind_part)
+        if kind is deque:
+            return deque(maxlen=variant)
+        if issubclass(kind, enum.Enum):
+            return kind[variant]
+        return objects.base_of(kind).__new__(kind) if node.form == state.INSTANCE else kind()
+
+    # -------------------------------------------------------------- pieces
+
+    def _unpickled(self, node: Node, there: Any) -> Any:
+        assert node.piece is not None
+        is_free = there is not _ABSENT and id(there) not in self._known
+        if is_free and self._is_unchanged(node.piece, there, is_flat=False):
+            return there
+        value = self._load(node.piece)
+        is_free = is_free and (node.is_installed or id(there) not in self._installed)
+        if is_free and _can_take_over(there, value) and 0 in self._loaded[node.piece]:
+            there.__dict__ = vars(value)  # the same dict, because its parts can refer to the copy
+            self._loaded[node.piece][0] = value = there
+            self._known[id(there)] = node.piece, 0
+        return value
+
+    def _is_unchanged(self, number: int, there: Any, *, is_flat: bool) -> bool:
+        """Whether ``there`` has the same pickle as the piece. If so, it replaces the piece."""
+        piece = self._pieces[number]
+        file, references = state.PieceFile(0, piece.size), state.References(self._known)
+        writer = pickler.Pickler(file, PROTOCOL)
+        if not is_flat:
+            writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
+        try:
+            writer.dump(there)
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001  it is larger, or a user's __reduce__ raises an error
+            return False
+        if file.hash.digest() != piece.digest:
+            return False
+        self._keep(number, dict(enumerate(references.contained.values())))
+        return True
+
+    def _load(self, number: int) -> Any:
+        data = self._pieces[number].data
+        if data is None:
+            raise ValueError(
+                "it is large, no function names it, and the import on this node makes another value"
+            )
+        reader = _PieceUnpickler(data, self)
+        value = reader.load()
+        self._keep(number, reader.load())
+        return value
+
+    def _keep(self, number: int, contained: dict[int, Any]) -> None:
+        self._loaded[number] = contained
+        self._known.update((id(value), (number, index)) for index, value in contained.items())
+
+    def _referred_to(self, reference: int | PieceReference) -> Any:
+        if isinstance(reference, int):
+            value = self._complete((reference,))
+        else:
+            piece, index = reference
+            if piece not in self._loaded:
+                self._complete((self._piece_nodes[piece],))
+            if piece not in self._loaded:
+                self._load(piece)
+            value = self._loaded[piece][index]
+        return value
+
+    # -------------------------------------------------------------- filling
+
+    def _fill(self, number: int, levels: int = 0) -> None:
+        del self._unfilled[number]
+        node, target = self._nodes[number], self._objects[number]
+        if not HERE.is_worker and node.form in (state.MODULE, state.CLASS):
+            return
+        try:
+            if node.piece is None or node.form == state.CLASS:
+                entries = self._entries(node, target, levels)
+            else:
+                present = state.contents_of(node.form, target)
+                if self._is_unchanged(node.piece, present, is_flat=state.is_flat(present)):
+                    return
+                keys, values = self._load(node.piece)
+                entries = zip(keys or range(len(values)), values, strict=True)
+            if type(target) is defaultdict:
+                target.default_factory = self._value(node.detail[3])
+            _update(node.form, target, entries)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __hash__ can raise anything
+            self._replace(number, _unloadable(node, error))
+
+    def _entries(self, node: Node, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
+        """Return the keys and values that the object must have."""
+        present = {k: v for k, v in state.entries_of(node.form, target) if type(k) in ATOMS}
+        entries = []
+        for key, part in node.parts:
+            value = _ABSENT if part == KEEP else self._complete(part, levels)
+            if value is _ABSENT or self._is_left_to_worker(part, value):
+                value = present.get(key, _ABSENT)
+            if value is not _ABSENT:
+                entries.append((self._complete(key), value))
+        return entries
+
+    def _is_left_to_worker(self, part: Any, value: Any) -> bool:
+        """Whether a place keeps the value that the import gave it, instead of a placeholder."""
+        if type(value) is not unsent.Placeholder:
+            return False
+        node = self._nodes[part[0]]
+        return bool(node.detail[2]) if node.form == state.UNSENT else node.form == state.NAMED
+
+    def _replace(self, number: int, placeholder: Any) -> None:
+        """Put a placeholder in all places of an object that could not be filled."""
+        self._objects[number] = placeholder
+        for holder, node in enumerate(self._nodes):
+            if any(part == (number,) for _, part in node.parts) and holder in self._objects:
+                if node.form > state.COLLECTION:
+                    self._replace(holder, placeholder)
+                elif type(self._objects[holder]) is not unsent.Placeholder:
+                    self._unfilled[holder] = None
+
+
+class _PieceUnpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, restorer: Restorer) -> None:
+        super().__init__(io.BytesIO(data))
+        self._restorer = restorer
+
+    def persistent_load(self, reference: int | str) -> Any:
+        if isinstance(reference, int):
+            return self._restorer._referred_to(reference)
+        piece, _, index = reference.partition(".")
+        return self._restorer._referred_to((int(piece), int(index)))
+
+
+def _update(form: int, target: Any, entries: Iterable[tuple[Any, Any]]) -> None:
+    """Give the object exactly these entries."""
+    if form == state.MAPPING:
+        wanted = dict(entries)
+        target.clear()
+        target.update(wanted)
+    elif form == state.COLLECTION:
+        target.clear()
+        (target.update if type(target) is set else target.extend)(value for _, value in entries)
+    else:
+        wanted, present = dict(entries), dict(state.entries_of(form, target))
+        for key in present.keys() - wanted.keys():
+            _delete(form, target, key, present[key])
+        for key, value in wanted.items():
+            if not _is_same(present.get(key, _ABSENT), value):
+                _set(form, target, key, value)
+
+
+def _set(form: int, target: Any, key: Any, value: Any) -> None:
+    if form == state.CELL:
+        target.cell_contents = value
+    elif form == state.CLASS:
+        type.__setattr__(target, key, value)
+    elif form == state.DISPATCHER and type(key) is not str:
+        target.register(key, value)
+    elif form == state.FUNCTION:
+        setattr(target, key, value)
+    elif form == state.INSTANCE and key in copyreg._slotnames(type(target)):  # type: ignore[attr-defined]
+        object.__setattr__(target, key, value)
+    else:
+        object.__getattribute__(target, "__dict__")[key] = value
+
+
+def _delete(form: int, target: Any, key: Any, value: Any) -> None:
+    if form == state.CELL:
+        del target.cell_contents
+    elif form == state.CLASS:
+        is_by_python = key.startswith("__") and type(value) is not types.FunctionType
+        if not is_by_python and not objects.makers_of(target):
+            type.__delattr__(target, key)
+    elif form == state.MODULE:
+        if sys.modules.get(f"{target.__name__}.{key}") is not value or value is None:
+            del vars(target)[key]
+    elif form == state.INSTANCE and key in copyreg._slotnames(type(target)):  # type: ignore[attr-defined]
+        object.__delattr__(target, key)
+    elif type(key) is str:
+        del object.__getattribute__(target, "__dict__")[key]
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    kind = type(one)
+    if kind is not type(other) or kind not in ATOMS:
+        return one is other
+    return repr(one) == repr(other) if kind in (float, complex) else bool(one == other)
+
+
+def _can_take_over(there: Any, value: Any) -> bool:
+    kind = type(there)
+    return (
+        kind is type(value)
+        and there is not value
+        and kind.__module__.partition(".")[0] not in _OF_THREADS
+        and has_plain_state(there)
+        and kind.__setattr__ is object.__setattr__
+        and not hasattr(kind, "__del__")
+        and not copyreg._slotnames(kind)  # type: ignore[attr-defined]
+    )
+
+
+def _name_of(kind: Any) -> tuple[str, str]:
+    return kind.__module__, kind.__qualname__
+
+
+def _find(module: str, name: str) -> Any:
+    return functools.reduce(getattr, filter(None, name.split(".")), importlib.import_module(module))
+
+
+def _unloadable(node: Node, error: Exception) -> Any:
+    return unsent.Placeholder(node.name, f"{type(error).__name__}: {error}")

@@ -1,0 +1,216 @@
+"""The format in which the state of the user's modules is sent.
+
+The state is a graph. Each module, class, function, closure variable, container and instance that
+the modules can reach is a :class:`Node`, so two names for one object refer to one node. Other
+objects, and the contents of large containers, are pickled as a :class:`Piece`.
+
+``client/snapshot.py`` makes the graph, and ``restoring.py`` applies it in a worker process. Both
+take objects apart with the functions of this module.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import hashlib
+import sys
+import types
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from map_reduce.pickling import objects
+from map_reduce.pickling.functions import place_of
+from map_reduce.pickling.markers import ATOMS
+from map_reduce.tuples import NamedTuple
+
+MODULE, CLASS, FUNCTION, DISPATCHER, CELL, INSTANCE, MAPPING, COLLECTION = range(8)
+"""Forms of nodes whose object is changed in place."""
+COMPOSED, NAMED, MARKER, PICKLED, UNSENT = range(8, 13)
+"""Forms of nodes whose object is kept or replaced as a whole."""
+
+KEEP = ()
+"""The part for a place that keeps the value that the import gave it."""
+
+MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
+COLLECTIONS = frozenset((list, set, deque))
+_OF_IMPORT = frozenset(
+    ("__name__", "__package__", "__file__", "__path__", "__spec__", "__loader__", "__cached__")
+) | {"__builtins__", "__annotations__", "__annotate__", "__conditional_annotations__"}
+FUNCTION_ATTRIBUTES = ("__defaults__", "__kwdefaults__", "__dict__", "__doc__", "__module__")
+FUNCTION_ATTRIBUTES += ("__name__", "__qualname__")  # type: ignore[assignment]
+
+PieceReference = tuple[int, int]
+"""The number of a piece, and the number of an object in it."""
+
+
+class Node(NamedTuple):
+    """One object of the script. A *part* is an atom, ``(number of a node,)`` or :data:`KEEP`."""
+
+    form: int
+    name: str
+    """An expression for the object, for messages."""
+    detail: Any = None
+    """Says which object of the worker can be used for this one, or how to make a new one."""
+    parts: Sequence[tuple[Any, Any]] = ()
+    """The entries of the object, as parts for key and value."""
+    piece: int | None = None
+    """The piece with the whole object, or with its entries."""
+    is_installed: bool = False
+    """Whether the object is also a global variable of an installed module."""
+    token: str | None = None
+    """See ``markers.py``."""
+
+
+class Piece(NamedTuple):
+    """A pickle that can refer to nodes, and to objects of earlier pieces."""
+
+    data: bytes | None
+    """Followed by a pickle of the objects that others refer to. None if it is too large."""
+    size: int
+    digest: bytes
+
+
+class State(NamedTuple):
+    """The state of all modules that are sent."""
+
+    nodes: Sequence[Node]
+    pieces: Sequence[Piece]
+
+
+def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
+    """Return the keys and values that an object of this form consists of."""
+    if form == MODULE:
+        names = [*vars(value).items()]
+        return [one for one in names if one[0] not in _OF_IMPORT | {"__warningregistry__"}]
+    if form == CLASS:
+        return [*vars(value).items()]
+    if form == FUNCTION:
+        attributes = [(name, getattr(value, name)) for name in FUNCTION_ATTRIBUTES]
+        return [*attributes, *enumerate(value.__closure__ or ())]
+    if form == DISPATCHER:
+        attributes = [one for one in vars(value).items() if one[0] not in _OF_DISPATCHERS]
+        return [*attributes, *value.registry.items()]
+    if form == CELL:
+        try:
+            return [(0, value.cell_contents)]
+        except ValueError:  # the variable has no value
+            return []
+    if form == INSTANCE:
+        attributes, slots = map(dict.items, objects.attributes_and_slots(value))  # type: ignore[assignment]
+        return [*attributes, *slots]
+    if form == MAPPING:
+        return [*value.items()]
+    return [*enumerate(value if form == COLLECTION else COMPOSITIONS[type(value)][0](value))]
+
+
+_OF_DISPATCHERS = ("register", "dispatch", "registry", "_clear_cache")
+
+
+def contents_of(form: int, value: Any) -> tuple[list[Any], list[Any]]:
+    """Return the keys and the values of a container or an instance, for a piece."""
+    if form == COLLECTION:
+        return [], [*value]
+    entries = value if form == MAPPING else dict(entries_of(form, value))
+    return [*entries], [*entries.values()]
+
+
+def _cached(function: Any, maxsize: int | None, typed: bool, attributes: dict[str, Any]) -> Any:
+    made = functools.lru_cache(maxsize, typed)(function)
+    made.__dict__ = attributes
+    return made
+
+
+COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., Any]]] = {
+    tuple: (tuple, lambda *parts: parts),
+    staticmethod: (lambda value: (value.__func__,), staticmethod),
+    classmethod: (lambda value: (value.__func__,), classmethod),
+    property: (lambda value: (value.fget, value.fset, value.fdel), property),
+    types.MethodType: (lambda value: (value.__func__, value.__self__), types.MethodType),
+    functools._lru_cache_wrapper: (
+        lambda value: (value.__wrapped__, *value.cache_parameters().values(), vars(value)),
+        _cached,
+    ),
+}
+"""Immutable objects that can hold mutable ones: how to take them apart, and how to make them."""
+
+
+def installed_globals() -> dict[int, tuple[str, str]]:
+    """Return the module and name of the data in the globals of installed modules, by ``id``."""
+    code = {*ATOMS, types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType, tuple}
+    return {
+        id(value): (module_name, name)
+        for module_name, module in reversed([*sys.modules.items()])
+        if type(module) is types.ModuleType and not objects.is_own(module)
+        for name, value in [*vars(module).items()]
+        if type(value) not in code
+    }
+
+
+class TooLarge(Exception):
+    """A pickle is larger than the one with which it is compared."""
+
+
+class PieceFile:
+    """Computes the size and the digest of a pickle, and keeps it if it has at most ``kept_max``
+    bytes."""
+
+    def __init__(self, kept_max: int, size_max: int | None = None) -> None:
+        self.chunks: list[bytes] | None = []
+        self.size = 0
+        self.hash = hashlib.sha256()
+        self._kept_max = kept_max
+        self._size_max = size_max
+
+    def write(self, data: Any) -> None:
+        data = data.raw() if hasattr(data, "raw") else data  # large arrays come as buffers
+        self.size += len(data)
+        if self._size_max is not None and self.size > self._size_max:
+            raise TooLarge
+        self.hash.update(data)
+        if self.chunks is not None and self.size <= self._kept_max:
+            self.chunks.append(bytes(data))
+        else:
+            self.chunks = None
+
+
+class References:
+    """Finds the objects that a piece refers to instead of containing them.
+
+    Args:
+        known: the node number or :data:`PieceReference` of objects, by ``id``.
+    """
+
+    def __init__(self, known: Mapping[int, Any]) -> None:
+        self._known = known
+        self.used: set[Any] = set()
+        self.contained: dict[int, Any] = {}
+        """The mutable objects in the piece by ``id``, in the order in which pickle met them."""
+
+    def persistent_id(self, value: Any) -> Any:
+        """See :mod:`pickle`."""
+        kind: Any = type(value)
+        if kind in ATOMS or kind is tuple:
+            return None
+        if (reference := self._known.get(id(value))) is not None:
+            self.used.add(reference)
+            return reference if type(reference) is int else "{}.{}".format(*reference)
+        if place_of(value) is None if kind is types.FunctionType else _is_mutable(kind):
+            self.contained[id(value)] = value
+        return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_mutable(kind: Any) -> bool:
+    if kind is object or issubclass(
+        kind, type | types.ModuleType | enum.Enum | types.BuiltinFunctionType
+    ):
+        return False  # these keep their identity by other means
+    if kind.__module__ == "typing" or kind.__module__.startswith(f"{objects.THIS_LIBRARY}."):
+        return False
+    return kind.__hash__ in (None, object.__hash__) or objects.is_by_user(kind)
+
+
+def is_flat(contents: tuple[list[Any], list[Any]]) -> bool:
+    """Whether there are only atoms, so that pickle can run without a search for references."""
+    return all(ATOMS.issuperset(map(type, part)) for part in contents)

@@ -1,0 +1,84 @@
+"""Values of the user's modules that cannot be sent, such as connections and open files.
+
+The import on the node makes its own. That one is used if it has the same signature as the script's.
+Otherwise a :class:`Placeholder` takes its place, so only a job that uses the value fails.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+import types
+from typing import Any, NoReturn
+
+from map_reduce.errors import FunctionError
+from map_reduce.late import Late
+from map_reduce.pickling.markers import ATOMS
+
+TYPE_CHECKING = False  # as in ``environment.py``
+if TYPE_CHECKING:
+    import inspect
+else:
+    inspect = Late("inspect")
+
+_ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
+
+
+class UnsentValueError(FunctionError, NameError):
+    """A function used a value that could not be sent. As with any NameError, no record is to blame,
+    so the job does not skip records or try again."""
+
+
+class Placeholder:
+    """Raises an :class:`UnsentValueError` when it is used in any way."""
+
+    def __init__(self, name: str, reason: str) -> None:
+        message = (
+            f"{name} could not be sent to the workers: {reason}. Make it inside the function, or "
+            "when its module is imported"
+        )
+        object.__setattr__(self, "message", message)
+
+
+def _refuse(placeholder: Placeholder, *arguments: Any, **keywords: Any) -> NoReturn:
+    raise UnsentValueError(object.__getattribute__(placeholder, "message"))
+
+
+_OPERATORS = ("add", "sub", "mul", "matmul", "truediv", "floordiv", "mod", "pow", "and", "or")
+for _name in (
+    *("getattribute", "setattr", "delattr", "call", "bool", "len", "iter", "next", "contains"),
+    *("getitem", "setitem", "delitem", "enter", "exit", "repr", "str", "format", "fspath"),
+    *("eq", "ne", "lt", "le", "gt", "ge", "hash", "int", "float", "index", "neg"),
+    *_OPERATORS,
+    *(f"r{operator}" for operator in _OPERATORS),
+):
+    setattr(Placeholder, f"__{_name}__", _refuse)
+
+
+def signature_of(value: Any) -> tuple[Any, ...]:
+    """Return the name of the object's type, followed by any details that identify its contents."""
+    kind = type(value)
+    try:
+        details = _details_of(value)
+    except Exception:  # noqa: BLE001  it is closed, or belongs to another thread
+        details = ()
+    return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."), *details
+
+
+def _details_of(value: Any) -> tuple[Any, ...]:
+    kind = type(value)
+    if kind is types.GeneratorType:
+        variables = inspect.getgeneratorlocals(value)
+        plain = [(name, one) for name, one in variables.items() if type(one) in ATOMS]
+        return value.__qualname__, inspect.getgeneratorstate(value), plain
+    if issubclass(kind, io.IOBase):
+        name = value.name if isinstance(value.name, str) else ""
+        is_only_read = not value.closed and not value.writable()
+        return name, value.mode, value.tell() if is_only_read else 0
+    if "sqlite3" in sys.modules and issubclass(kind, sys.modules["sqlite3"].Connection):
+        cursor = value.cursor()
+        cursor.row_factory = None
+        files = [file for _, name, file in cursor.execute("pragma database_list") if name != "temp"]
+        return files, 0 if all(files) else value.total_changes  # rows in memory are not shared
+    named = [name for name in _ADDRESS_ATTRIBUTES if inspect.getattr_static(value, name, None)]
+    return tuple(part for name in named if type(part := getattr(value, name)) in (str, int))
