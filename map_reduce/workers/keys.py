@@ -43,6 +43,7 @@ from typing import Any
 
 from map_reduce.errors import BadKeyError, MapReduceError
 from map_reduce.kernel import compiled, kinds_of
+from map_reduce.pickling.markers import token_of
 from map_reduce.pickling.objects import is_own
 from map_reduce.tuples import NamedTuple
 from map_reduce.workers.telling import Stopped, frames_of, shown
@@ -220,6 +221,8 @@ def _form_of_range(key: range) -> Any:
 
 def _form_of_single(key: Any) -> Any:
     """Return a stand-in for an object that each process has once, such as a ``ZoneInfo``."""
+    if (token := token_of(key)) is not None:
+        return StandIn(token, hash(token))
     try:
         pickled = pickle.dumps(key)
         is_single = pickle.loads(pickled) is key
