@@ -94,8 +94,6 @@ _ANY_ATTRIBUTE = _BY_NAME | {"getattr", "hasattr", "vars", "dir", "attrgetter", 
 """Code that uses one of these names can look up any attribute of a module."""
 _ANY_MODULE = frozenset(("import_module", "__import__", "modules", "resolve_name", "eval", "exec"))
 """Code that uses one of these names can look up any module."""
-MARKERS_MAX = 1000
-"""The most instances of one class inside the data of a job's functions that become markers."""
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 _SHARED = frozenset(("builtins", "re"))
 """Types whose objects several modules can share by chance."""
@@ -127,9 +125,7 @@ def pickle_with_cargo(value: Any, bytes_max: int, *, private: bool = False) -> b
 
 
 def _with_cargo(value: Any, gathering: _Gathering, private: bool) -> bytes:
-    for held in [*vars(sys.modules["__main__"]).values()]:  # items can contain them
-        if type(held) is not object and markers.is_marker(held):
-            markers.register(held)
+    markers.register_members(sys.modules["__main__"])  # items can contain them
     pickled = gathering.pickled_functions(value)
     cargo = gathering.cargo(private)
     if not gathering.sharing:
@@ -212,7 +208,7 @@ class _Gathering:
         self._snapshot: snapshot.Snapshot | None = None
         self._memo: Any = None  # of the pickle of the functions
         self._is_in_snapshot = False
-        self._markers: Counter[type] = Counter()
+        self.markers = markers.Registrar()
         self.sharing: list[tuple[Any, Any]] = []
         """The objects that the functions share with the modules, and their references."""
 
@@ -319,11 +315,11 @@ class _Gathering:
         for _, value in self._memo.copy().values() if self._memo else ():
             if (reference := self._snapshot.reference_to(value)) is not None:
                 self.sharing.append((value, reference))
-        names, needed = self._snapshot.reached(self._names)
+        names, reached = self._snapshot.reached(self._names)
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         try:
             return self._snapshot.finish(
-                needed, self._bytes_max if is_any else snapshot.LARGE_BYTES
+                reached, self._bytes_max if is_any else snapshot.LARGE_BYTES
             )
         except state.TooLarge:
             raise _too_large(self._bytes_max) from None
@@ -407,14 +403,6 @@ class _Gathering:
     def global_value(self, value: Any) -> Any:
         """Return the object that is sent for a global variable with this value."""
         return _with_new_seed(value) or value
-
-    def note_instance(self, value: Any) -> None:
-        """Register an instance as a marker if it can be one."""
-        kind = type(value)
-        if self._markers[kind] < MARKERS_MAX:
-            self._markers[kind] += 1
-            if kind.__eq__ is object.__eq__ and markers.is_marker(value):
-                markers.register(value)
 
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Keep the source lines of code that is sent by value, for tracebacks."""
@@ -666,8 +654,7 @@ class _NotingPickler(Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
-        if markers.is_marker_class(kind):
-            self._gathering.note_instance(value)
+        self._gathering.markers.note(value)
         if (anew := self._made_anew.get(kind)) is not None:
             return anew(value)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
@@ -856,8 +843,20 @@ def _shape(code: types.CodeType) -> tuple[object, ...]:
 _SHAPE_OF_SUM = _shape(_plain_sum.__code__)
 
 
+class _MarkingPickler(ValuePickler):
+    """Pickles by value, and keeps the identity of markers."""
+
+    def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
+        super().__init__(file, protocol)
+        self._markers = markers.Registrar()
+
+    def reducer_override(self, value: Any) -> Any:
+        self._markers.note(value)
+        return super().reducer_override(value)
+
+
 def _by_value(value: Any) -> bytes:
-    return dump_bytes(value, ValuePickler)
+    return dump_bytes(value, _MarkingPickler)
 
 
 def _as_data(value: Any) -> bytes:

@@ -125,8 +125,8 @@ class Snapshot:
         return reference
 
     def reached(self, names: set[str]) -> tuple[set[str], set[int]]:
-        """Return the names and the pieces that code with these names can get to."""
-        names, pieces = {*names}, set()
+        """Return the names and the nodes that code with these names can get to."""
+        names = {*names}
         variables: dict[Any, list[Any]] = defaultdict(list)
         for node in self._nodes:
             for name, part in node.parts if node.form == state.MODULE else ():
@@ -137,7 +137,7 @@ class Snapshot:
             return [(one if type(one) is int else owners[one[0]],) for one in references]
 
         todo = [*parts_for(self._shared), *(part for name in names for part in variables[name])]
-        seen = {KEEP}
+        seen: set[Any] = {KEEP}
         while todo:
             part = todo.pop()
             if type(part) is not tuple or part in seen:
@@ -151,24 +151,24 @@ class Snapshot:
             if node.form == state.CLASS:
                 todo += ((self._numbers[id(b)],) for b in value.__mro__ if id(b) in self._numbers)
             if node.piece is not None:
-                pieces.add(node.piece)
                 todo += parts_for(self._writers[node.piece].references.used)
             if node.form == state.FUNCTION:
                 new = names_in(value.__code__) - names
                 names |= new
                 todo += (part for name in new for part in variables[name])
-        return names, pieces
+        return names, {part[0] for part in seen - {KEEP}}
 
-    def finish(self, needed: set[int], spare_bytes: int) -> state.State:
+    def finish(self, reached: set[int], spare_bytes: int) -> state.State:
         """Return the graph.
 
         Args:
-            needed: the pieces that are sent whatever their size.
-            spare_bytes: the size up to which each other piece is sent.
+            reached: the nodes that are sent whatever their size.
+            spare_bytes: the size up to which the piece of any other node is sent.
 
         Raises:
-            TooLarge: the needed pieces are larger than the limit.
+            TooLarge: the reached nodes are larger than the limit.
         """
+        needed = {piece for at in reached if (piece := self._nodes[at].piece) is not None}
         left = self._bytes_max - sum(self._writers[number].size for number in needed)
         if left < 0:
             raise state.TooLarge
@@ -188,7 +188,28 @@ class Snapshot:
                 pickler.dump({index: contained[index] for index in indexes})
                 data = None if file.chunks is None else b"".join(file.chunks)
             pieces.append(Piece(data, size, digest))
-        return state.State(self._nodes, pieces)
+        return state.State([*self._with_care(reached)], pieces)
+
+    def _with_care(self, reached: set[int]) -> Iterator[Node]:
+        """Yield the nodes, and say which objects of installed classes can be changed in place.
+
+        A package that makes the user's classes, such as an ORM, links its objects with these
+        classes in ways that copies do not repeat. Such an object stays as the import makes it,
+        unless the functions can get to it by name.
+        """
+        pairs = [*zip(self._nodes, self._values, strict=True)]
+        classes = (value for node, value in pairs if node.form == state.CLASS)
+        makers = {maker for kind in classes for maker in objects.makers_of(kind)}
+        for number, (node, value) in enumerate(pairs):
+            is_linked = str(type(value).__module__).partition(".")[0] in makers
+            if is_linked and number not in reached and node.form in (state.PICKLED, state.INSTANCE):
+                reason = "it belongs to the models, and no function names it"
+                detail = unsent.signature_of(value), reason, False
+                yield Node(state.UNSENT, node.name, detail, piece=node.piece)
+            elif node.form == state.PICKLED:
+                yield node._replace(detail=number in reached and not is_linked)
+            else:
+                yield node
 
     # -------------------------------------------------------------- nodes
 
@@ -477,7 +498,9 @@ def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
             elif "JUMP" in step.opname or step.opname == "CHECK_EXC_MATCH":
                 tested |= read
             elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
-                found |= tested & {step.argval}
+                is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
+                if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
+                    found |= tested & {step.argval}
             elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
                 found |= tested & {steps[at - 2].argval, steps[at - 1].argval}
     return frozenset(found)

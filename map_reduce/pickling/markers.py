@@ -20,6 +20,9 @@ from map_reduce.pickling import objects
 ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 """Types whose values are immutable and contain no other objects."""
 
+INSTANCES_MAX = 1000
+"""The most instances of one class that a :class:`Registrar` registers. More are ordinary data."""
+
 _objects: dict[str, Any] = {}
 TOKENS: dict[int, str] = {}
 """The tokens of registered markers, by ``id``."""
@@ -57,6 +60,28 @@ def is_marker_class(kind: Any) -> bool:
         and objects.has_default_pickling(kind)
         and not hasattr(kind, "__del__")
     )
+
+
+class Registrar:
+    """Registers the instances that compare by identity among the objects of a job's functions."""
+
+    def __init__(self) -> None:
+        self._counts: dict[type, int] = {}
+
+    def note(self, value: Any) -> None:
+        """Register the object if it is such an instance."""
+        kind: Any = type(value)
+        if is_marker_class(kind) and (count := self._counts.get(kind, 0)) < INSTANCES_MAX:
+            self._counts[kind] = count + 1
+            if kind.__eq__ is object.__eq__ and is_marker(value):
+                register(value)
+
+
+def register_members(module: types.ModuleType) -> None:
+    """Register the markers among the attributes of a module and of its classes."""
+    for _, value in _members_of(module):
+        if type(value) is not object and is_marker(value):
+            register(value)
 
 
 def register_by_name(module: types.ModuleType) -> None:

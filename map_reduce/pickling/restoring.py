@@ -248,7 +248,12 @@ class Restorer:
             return there
         value = self._load(node.piece)
         is_free = is_free and (node.is_installed or id(there) not in self._installed)
-        if is_free and _can_take_over(there, value) and 0 in self._loaded[node.piece]:
+        if (
+            is_free
+            and node.detail
+            and _can_take_over(there, value)
+            and 0 in self._loaded[node.piece]
+        ):
             there.__dict__ = vars(value)  # the same dict, because its parts can refer to the copy
             self._loaded[node.piece][0] = value = there
             self._known[id(there)] = node.piece, 0

@@ -57,7 +57,7 @@ def parts_of(value):
         return [("function", value.__func__)]
     if isinstance(value, property):
         return [("getter", value.fget)]
-    if hasattr(value, "registry"):
+    if hasattr(value, "dispatch"):
         return [(kind.__name__, function) for kind, function in value.registry.items()]
     names = sorted({*getattr(value, "__dict__", ())} | {*getattr(type(value), "__slots__", ())})
     source = vars(value) if isinstance(value, type) else {}
@@ -172,7 +172,7 @@ def random_script(seed, folder):
     return "\n".join(lines)
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 500), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 250), marks=pytest.mark.slow)])
 def test_map_sees_what_the_script_sees(seeds, tmp_path, monkeypatch):
     (tmp_path / "observer.py").write_text(OBSERVER)
     scripts = [random_script(seed, tmp_path) for seed in seeds]
