@@ -35,6 +35,7 @@ from map_reduce import errors
 from map_reduce.errors import (
     CombineError,
     CounterError,
+    FunctionError,
     JobError,
     MapError,
     MapReduceError,
@@ -183,6 +184,8 @@ class Stopped(Exception):
     def is_about_the_job(self) -> bool:
         """Whether leaving out a record or key would not help."""
         if isinstance(self.original, CounterError):
+            return True
+        if isinstance(self.original, FunctionError):  # it used a value that could not be sent
             return True
         return self.spot is None and not self.unpicklable and self.kind is not CombineError
 
