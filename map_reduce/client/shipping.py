@@ -92,8 +92,8 @@ _BY_NAME = frozenset(("globals", "eval", "exec", "__main__"))
 """Code that uses one of these names can look up any global."""
 _ANY_ATTRIBUTE = _BY_NAME | {"getattr", "hasattr", "vars", "dir", "attrgetter", "getmembers"}
 """Code that uses one of these names can look up any attribute of a module."""
-_ANY_MODULE = frozenset(("import_module", "__import__", "modules", "resolve_name", "eval", "exec"))
-"""Code that uses one of these names can look up any module."""
+_ANY_MODULE = frozenset(("import_module", "__import__", "resolve_name"))
+"""Code that uses one of these names can look up any module, as with ``sys.modules``."""
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 _SHARED = frozenset(("builtins", "re"))
 """Types whose objects several modules can share by chance."""
@@ -239,7 +239,7 @@ class _Gathering:
         """
         with _FunctionsFile(0, self._bytes_max) as file:
             pickler = self.pickler(file)
-            pickler.memo = {id(one): (at, one) for at, (one, _) in enumerate(self.sharing)}  # type: ignore[assignment]
+            pickler.memo = {id(one): (at, one) for at, (one, _) in enumerate(self.sharing)}
             pickler.dump(value)
             pickled = file.getvalue()
         calls = (_call(arrival.shared, _numbers(reference)) for _, reference in self.sharing)
@@ -253,6 +253,7 @@ class _Gathering:
     def cargo(self, private: bool) -> arrival.Cargo:
         """Return everything that the pickled values need."""
         main = vars(sys.modules["__main__"])
+        self._walk_all()
         rest = self._rest_of(main) if self._main_by_name else ()
         for (module, *path), value in sources.changed_by_script():
             self._tell(module, path, value)
@@ -289,17 +290,25 @@ class _Gathering:
                 if self._snapshot is None:
                     left = self._bytes_max - self._taken_bytes
                     self._snapshot = snapshot.Snapshot(self, left, sources.assigned_by_script())
-                self._is_in_snapshot = True
-                self._snapshot.add(new)
-                self._is_in_snapshot = False
+                with self._in_snapshot():
+                    self._snapshot.add(new)
             for module in self._looked_up():
                 if self._is_new(("looked up", module.__name__)):
                     self.meet_module(module)
 
+    @contextlib.contextmanager
+    def _in_snapshot(self) -> Iterator[None]:
+        """Note that the job may never use what is pickled meanwhile."""
+        self._is_in_snapshot = True
+        try:
+            yield
+        finally:
+            self._is_in_snapshot = False
+
     def _looked_up(self) -> Iterator[types.ModuleType]:
         """Yield the modules that code can get to without an import statement."""
         names = self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
-        if not _ANY_MODULE.isdisjoint(names):
+        if not _ANY_MODULE.isdisjoint(names) or {"sys", "modules"} <= names:
             yield from sources.modules_of_script(names - self._sources.without.keys())
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         for package in self._sources.loaded():
@@ -312,10 +321,15 @@ class _Gathering:
         """Return the state of the modules, and note what the functions share with it."""
         if self._snapshot is None:
             return None
-        for _, value in self._memo.copy().values() if self._memo else ():
-            if (reference := self._snapshot.reference_to(value)) is not None:
-                self.sharing.append((value, reference))
-        names, reached = self._snapshot.reached(self._names)
+        pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
+        while True:
+            references = zip(pickled, map(self._snapshot.reference_to, pickled), strict=True)
+            self.sharing = [pair for pair in references if pair[1] is not None]
+            names, reached = self._snapshot.reached(self._names)
+            with self._in_snapshot():
+                if not self._snapshot.add_tables(reached):
+                    break
+            self._walk_all()
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         try:
             return self._snapshot.finish(
@@ -398,7 +412,7 @@ class _Gathering:
             for (module, *path), mine in sources.replaced(value, code):
                 self._tell(module, path, mine)
         elif sys.modules.get(value.__name__) is value:  # others are sent by value
-            self.meet_module(value)
+            self.meet_module(sys.modules[value.__name__])
 
     def global_value(self, value: Any) -> Any:
         """Return the object that is sent for a global variable with this value."""
@@ -426,6 +440,8 @@ class _Gathering:
                 for name, held in [*vars(module).items()]
             }
         home = self._homes.get(id(value))
+        if home is not None and self._is_in_snapshot and self._sources.has_source(home[0].__name__):
+            return None  # the snapshot has it, and is loaded before the module has its state
         if home is None or is_one_of_its_kind or self.shared is None:
             return home
         name = home[0].__name__

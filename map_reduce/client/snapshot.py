@@ -8,6 +8,7 @@ import functools
 import io
 import marshal
 import os
+import pickle
 import sys
 import types
 from collections import defaultdict, deque
@@ -36,9 +37,14 @@ ENTRIES_MAX = 100
 LEVELS_MAX = 6
 NODES_MAX = 5000
 """Containers are also pickled if they are nested more deeply, or after this many others."""
+TABLE_ENTRIES = 10_000
+"""A larger container is searched for shared objects only if a function can get to it by name."""
 ATOM_BYTES_MAX = 4096
 LARGE_BYTES = 16 << 20
 """Of a larger value that no function names, only a digest is sent."""
+
+
+_PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 
 
 class Sender(Protocol):
@@ -71,7 +77,7 @@ class _Place(NamedTuple):
 
 class _Writer(NamedTuple):
     file: state.PieceFile
-    pickler: Pickler
+    pickler: pickle.Pickler
     references: state.References
     size: int
     digest: bytes
@@ -95,6 +101,7 @@ class Snapshot:
         self._known: dict[int, int | PieceReference] = {}  # the objects that pieces can refer to
         self._new: deque[tuple[int, _Place]] = deque()
         self._unpickled: deque[tuple[int, _Place]] = deque()
+        self._tables: dict[int, _Place] = {}
         self._writers: list[_Writer] = []
         self._shared: set[int | PieceReference] = set()
         self._containers = 0
@@ -107,16 +114,47 @@ class Snapshot:
             # Pieces come last, so that they refer to nodes instead of containing their objects.
             describe = self._describe if self._new else self._pickle
             number, place = (self._new or self._unpickled).popleft()
-            node = describe(number, self._values[number], place)
+            try:
+                node = describe(number, self._values[number], place)
+            except MemoryError:
+                raise
+            except Exception as error:  # noqa: BLE001  a user's metaclass can raise anything
+                signature = unsent.signature_of(self._values[number])
+                node = Node(state.UNSENT, place.name, (signature, repr(error), False))
+                self._known.pop(id(self._values[number]), None)
             self._nodes[number] = node._replace(
                 is_installed=id(self._values[number]) in self._installed
             )
 
+    def add_tables(self, reached: set[int]) -> bool:
+        """Pickle the large containers that have waited, and return whether there were any.
+
+        Those that the functions can get to come first, because they can lead to further ones.
+        """
+        numbers = sorted(reached & self._tables.keys()) or [*self._tables]
+        for number in numbers:
+            place = self._tables.pop(number)
+            if number in reached or not self._add_tree(number):
+                self._unpickled.append((number, place))
+        self.add(())
+        return bool(numbers)
+
+    def _add_tree(self, number: int) -> bool:
+        node, file = self._nodes[number], state.PieceFile(self._bytes_max, 2 * self._bytes_max)
+        pickler = state.TreePickler(file)
+        try:
+            pickler.dump(state.contents_of(node.form, self._values[number]))
+        except (pickle.PicklingError, ValueError, RecursionError, state.TooLarge):
+            return False
+        self._nodes[number] = node._replace(piece=len(self._writers))
+        digest = file.hash.digest()
+        self._writers.append(_Writer(file, pickler, state.References({}), file.size, digest))
+        return True
+
     def reference_to(self, value: Any) -> int | PieceReference | None:
         """Return how the functions of the job refer to an object of the graph; None for other
         objects, and for those that pickle finds by name."""
-        reference = self._known.get(id(value))
-        kind = type(value)
+        reference, kind = self._known.get(id(value)), type(value)
         if reference is None or issubclass(kind, types.ModuleType | enum.Enum):
             return None
         if issubclass(kind, type | types.FunctionType) and place_of(value) is not None:
@@ -184,10 +222,10 @@ class Snapshot:
                 left -= 0 if number in needed else size
                 contained = [*references.contained.values()]
                 indexes = [0, *exported[number]] if contained else []
-                pickler.persistent_id = _nothing  # type: ignore[method-assign,assignment]
+                pickler.persistent_id = _nothing  # type: ignore[method-assign]
                 pickler.dump({index: contained[index] for index in indexes})
                 data = None if file.chunks is None else b"".join(file.chunks)
-            pieces.append(Piece(data, size, digest))
+            pieces.append(Piece(data, size, digest, type(pickler) is state.TreePickler))
         return state.State([*self._with_care(reached)], pieces)
 
     def _with_care(self, reached: set[int]) -> Iterator[Node]:
@@ -243,6 +281,9 @@ class Snapshot:
             is_large = form != state.INSTANCE and len(value) > ENTRIES_MAX
             self._containers += bool(place.level)
             is_deep = place.level > LEVELS_MAX or (place.level and self._containers > NODES_MAX)
+            if is_large and len(value) > TABLE_ENTRIES:
+                self._tables[number] = place
+                return node
             if is_large or is_deep or type(value) is set:
                 self._unpickled.append((number, place))
                 return node
@@ -295,8 +336,7 @@ class Snapshot:
             )
             return state.INSTANCE if is_member else state.PICKLED
         is_plain = markers.is_marker_class(kind) and not objects.makers_of(kind)
-        is_plain = is_plain and all(map(objects.is_by_user, _bases_with_state(kind)))
-        return state.INSTANCE if is_plain or kind is types.SimpleNamespace else state.PICKLED
+        return state.INSTANCE if is_plain or kind in _PLAIN_CLASSES else state.PICKLED
 
     def _form_of_function(self, function: types.FunctionType) -> int:
         if dispatched_by(function) is not None:
@@ -370,15 +410,15 @@ class Snapshot:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
-            failure = str(error)
+            failure = "" if str(error).startswith("cannot pickle") else f" ({error})"
         if node.form == state.CLASS:
             return node
         if node.form != state.PICKLED:
             return node._replace(parts=self._parts(node.form, value, place))
         signature = unsent.signature_of(value)
         reason = (
-            f"it is a {signature[0]}, which cannot be pickled ({failure}), and the import of its "
-            "module does not make the same one"
+            f"it is a {signature[0]}, which cannot be pickled{failure}, and the import makes "
+            "another value"
         )
         is_users = objects.is_by_user(type(value))
         if place.installed_level < DEPTH_MAX and _is_attributes_only(value):
@@ -429,15 +469,12 @@ def _nothing(value: Any) -> None:
     """Return no persistent id."""
 
 
-def _bases_with_state(kind: type) -> Iterator[type]:
-    return (base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing"))
-
-
 def _is_attributes_only(value: Any) -> bool:
     """Whether the attributes of an object that does not pickle can be sent one by one."""
-    kind = type(value)
+    kind: Any = type(value)
     is_of_python = kind.__module__.partition(".")[0] in _OF_THE_PROCESS
-    return objects.base_of(kind) is object and not is_of_python and has_plain_state(value)
+    is_compiled = kind.__new__ is not object.__new__ and not hasattr(kind.__new__, "__code__")
+    return not is_compiled and not is_of_python and has_plain_state(value)
 
 
 _OF_THE_PROCESS = frozenset(
@@ -468,13 +505,16 @@ def _kept_by(form: int, owner: Any) -> Callable[[Any, Any], bool]:
             return not is_own(module) and (
                 module.__name__.partition(".")[0] in makers or name.startswith("__")
             )
-        if name.startswith("__") or name in ("_abc_impl", "_is_protocol", "_field_defaults"):
+        if name.startswith("__"):
+            return bool(makers) or kind not in ATOMS or name in ("__module__", "__firstlineno__")
+        if name in ("_abc_impl", "_is_protocol", "_field_defaults"):
             return True
         if issubclass(owner, enum.Enum) and name.startswith("_") and name.endswith("_"):
             return True
         if kind is property:
-            return bool(makers)
-        is_descriptor = hasattr(kind, "__get__") and not objects.is_by_user(kind)
+            return bool(makers) and not is_own(owner_of(getattr(value.fget, "__globals__", {})))
+        is_sent = kind in state.COMPOSITIONS or kind.__module__ == "functools"
+        is_descriptor = hasattr(kind, "__get__") and not (is_sent or objects.is_by_user(kind))
         return is_descriptor or kind.__module__.partition(".")[0] in makers
 
     return is_kept

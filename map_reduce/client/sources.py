@@ -153,6 +153,9 @@ class ModuleSources:
     def has(self, name: str) -> bool:
         return name in self._found or name in self.without
 
+    def has_source(self, name: str) -> bool:
+        return name in self._found
+
     def loaded(self) -> list[types.ModuleType]:
         """Return the modules with a source that the script has imported, in its order."""
         return [module for name, module in [*sys.modules.items()] if name in self._found]

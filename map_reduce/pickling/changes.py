@@ -1,11 +1,11 @@
-"""Send what a script has changed to its workers: in its modules, installed packages and settings.
+"""Send what a script has changed in installed packages, and its settings, to its workers.
 
 A *change* is one of four things: a plain value (a number, a text, True, None); ``bytes``, the
 pickle of any other object; for an object that does not pickle as a whole, a dict with the changes
 of those attributes that do; or :data:`DELETED`. So of a cache with a lock, the entries are sent,
 and the lock is the one that the import has made.
 
-The script cannot know whether something has changed, so it sends everything that its functions use.
+The script cannot know whether something has changed, so it sends every place that its code can set.
 Here, an object whose pickle is equal, byte by byte, stays. Other objects are changed in place if
 possible, because functions, classes and other modules can refer to them, too.
 """
@@ -102,6 +102,12 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
             if there is not NotImplemented:
                 delattr(owner, name)
             continue
+        if isinstance(change, dict) and (there is None or there is NotImplemented):
+            warnings.warn(
+                f"{getattr(owner, '__name__', type(owner).__name__)}.{name} is not as the script "
+                "has set it, because its value cannot be pickled",
+                stacklevel=2,
+            )
         value = _changed(there, change)
         if value is not there:
             if isinstance(owner, types.ModuleType):

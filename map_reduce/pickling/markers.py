@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 import types
 from collections.abc import Iterator
 from functools import lru_cache
@@ -54,8 +55,10 @@ def is_marker(value: Any) -> bool:
 @lru_cache(maxsize=1024)
 def is_marker_class(kind: Any) -> bool:
     """Whether this is a user's class whose instances consist only of their attributes."""
+    bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing")]
     return (
-        objects.is_by_user(kind)
+        kind in bases
+        and all(objects.is_own(sys.modules.get(base.__module__)) for base in bases)
         and objects.base_of(kind) is object
         and objects.has_default_pickling(kind)
         and not hasattr(kind, "__del__")

@@ -128,7 +128,7 @@ class Restorer:
         if form == state.DISPATCHER:
             return kind is types.FunctionType and pickler.dispatched_by(there) is not None
         if form == state.COMPOSED:
-            return _name_of(kind) == node.detail
+            return bool(_name_of(kind) == node.detail)
         if id(there) in self._installed and not node.is_installed:
             return False
         if form == state.MARKER:
@@ -244,7 +244,7 @@ class Restorer:
     def _unpickled(self, node: Node, there: Any) -> Any:
         assert node.piece is not None
         is_free = there is not _ABSENT and id(there) not in self._known
-        if is_free and self._is_unchanged(node.piece, there, is_flat=False):
+        if is_free and self._is_unchanged(node.piece, there, is_contents=False):
             return there
         value = self._load(node.piece)
         is_free = is_free and (node.is_installed or id(there) not in self._installed)
@@ -259,12 +259,12 @@ class Restorer:
             self._known[id(there)] = node.piece, 0
         return value
 
-    def _is_unchanged(self, number: int, there: Any, *, is_flat: bool) -> bool:
+    def _is_unchanged(self, number: int, there: Any, *, is_contents: bool) -> bool:
         """Whether ``there`` has the same pickle as the piece. If so, it replaces the piece."""
         piece = self._pieces[number]
         file, references = state.PieceFile(0, piece.size), state.References(self._known)
-        writer = pickler.Pickler(file, PROTOCOL)
-        if not is_flat:
+        writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
+        if not piece.is_tree and not (is_contents and state.is_flat(there)):
             writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
         try:
             writer.dump(there)
@@ -316,7 +316,7 @@ class Restorer:
                 entries = self._entries(node, target, levels)
             else:
                 present = state.contents_of(node.form, target)
-                if self._is_unchanged(node.piece, present, is_flat=state.is_flat(present)):
+                if self._is_unchanged(node.piece, present, is_contents=True):
                     return
                 keys, values = self._load(node.piece)
                 entries = zip(keys or range(len(values)), values, strict=True)
@@ -427,7 +427,7 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def _can_take_over(there: Any, value: Any) -> bool:
-    kind = type(there)
+    kind: Any = type(there)
     return (
         kind is type(value)
         and there is not value

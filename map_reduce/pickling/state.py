@@ -13,13 +13,14 @@ from __future__ import annotations
 import enum
 import functools
 import hashlib
+import pickle
 import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from map_reduce.pickling import objects
+from map_reduce.pickling import PROTOCOL, objects
 from map_reduce.pickling.functions import place_of
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.tuples import NamedTuple
@@ -37,8 +38,11 @@ COLLECTIONS = frozenset((list, set, deque))
 _OF_IMPORT = frozenset(
     ("__name__", "__package__", "__file__", "__path__", "__spec__", "__loader__", "__cached__")
 ) | {"__builtins__", "__annotations__", "__annotate__", "__conditional_annotations__"}
-FUNCTION_ATTRIBUTES = ("__defaults__", "__kwdefaults__", "__dict__", "__doc__", "__module__")
-FUNCTION_ATTRIBUTES += ("__name__", "__qualname__")  # type: ignore[assignment]
+_OF_IMPORT |= {"__warningregistry__"}
+_OF_FUNCTIONS = (
+    *("__defaults__", "__kwdefaults__", "__dict__"),
+    *("__doc__", "__module__", "__name__", "__qualname__"),
+)
 
 PieceReference = tuple[int, int]
 """The number of a piece, and the number of an object in it."""
@@ -69,6 +73,8 @@ class Piece(NamedTuple):
     """Followed by a pickle of the objects that others refer to. None if it is too large."""
     size: int
     digest: bytes
+    is_tree: bool = False
+    """Whether :class:`TreePickler` has made it."""
 
 
 class State(NamedTuple):
@@ -81,12 +87,11 @@ class State(NamedTuple):
 def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
     """Return the keys and values that an object of this form consists of."""
     if form == MODULE:
-        names = [*vars(value).items()]
-        return [one for one in names if one[0] not in _OF_IMPORT | {"__warningregistry__"}]
+        return [one for one in [*vars(value).items()] if one[0] not in _OF_IMPORT]
     if form == CLASS:
         return [*vars(value).items()]
     if form == FUNCTION:
-        attributes = [(name, getattr(value, name)) for name in FUNCTION_ATTRIBUTES]
+        attributes = [(name, getattr(value, name)) for name in _OF_FUNCTIONS]
         return [*attributes, *enumerate(value.__closure__ or ())]
     if form == DISPATCHER:
         attributes = [one for one in vars(value).items() if one[0] not in _OF_DISPATCHERS]
@@ -97,8 +102,7 @@ def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
         except ValueError:  # the variable has no value
             return []
     if form == INSTANCE:
-        attributes, slots = map(dict.items, objects.attributes_and_slots(value))  # type: ignore[assignment]
-        return [*attributes, *slots]
+        return [entry for part in objects.attributes_and_slots(value) for entry in part.items()]
     if form == MAPPING:
         return [*value.items()]
     return [*enumerate(value if form == COLLECTION else COMPOSITIONS[type(value)][0](value))]
@@ -148,7 +152,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
 
 
 class TooLarge(Exception):
-    """A pickle is larger than the one with which it is compared."""
+    """A pickle is larger than its limit."""
 
 
 class PieceFile:
@@ -172,6 +176,17 @@ class PieceFile:
             self.chunks.append(bytes(data))
         else:
             self.chunks = None
+
+
+class TreePickler(pickle.Pickler):
+    """Pickles only built-in data, and repeats shared objects. That is many times faster."""
+
+    def __init__(self, file: PieceFile) -> None:
+        super().__init__(file, PROTOCOL)
+        self.fast = True
+
+    def reducer_override(self, value: Any) -> Any:
+        raise pickle.PicklingError(f"{type(value).__name__} is not built-in data")
 
 
 class References:

@@ -75,6 +75,8 @@ def _details_of(value: Any) -> tuple[Any, ...]:
         name = value.name if isinstance(value.name, str) else ""
         is_only_read = not value.closed and not value.writable()
         return name, value.mode, value.tell() if is_only_read else 0
+    if kind.__module__ == "_hashlib":
+        return (value.hexdigest(),)
     if "sqlite3" in sys.modules and issubclass(kind, sys.modules["sqlite3"].Connection):
         cursor = value.cursor()
         cursor.row_factory = None

@@ -53,6 +53,15 @@ assert in_worker(lambda: getattr(tools, part).FACTOR) == 5
 assert in_worker(imports) == 5
 """,
     },
+    "a function of the script in a registry": {
+        "rules.py": "ALL, LIMITS = [], None\ndef apply(): return [rule() for rule in ALL]\n",
+        "job.py": """
+import rules
+limits = rules.LIMITS = {"most": 3}
+rules.ALL.append(lambda: (limits, limits is rules.LIMITS))
+assert in_worker(rules.apply) == [({"most": 3}, True)]
+""",
+    },
     "a class that only the items know": {
         "prices.py": """
 TAX = 0
@@ -113,7 +122,8 @@ assert "store.sinks['out'] could" in error_of(lambda: [f.write("") for f in stor
 """,
     },
     "large values": {
-        "tables.py": "SAME = ['a' * 9000, 1]\nCHANGED = ['a' * 9000] * 200\nUSED = []\n"
+        "tables.py": "SAME = [f'aa{n}' for n in range(20_000)]\n"
+        "CHANGED = ['a' * 9] * 20_000\nUSED = []\n"
         "def used(): return len(USED)\n",
         "job.py": """
 import tables
@@ -126,7 +136,7 @@ assert len(shipping.pickle_functions(Job(lambda i, x: tables.used(), max))) < 50
 assert in_worker(lambda: tables.used()) == 50_000
 assert in_worker(lambda: "{0.SAME[0]:.2}".format(tables)) == "aa"
 assert "tables.CHANGED could not" in error_of(lambda: "{0.CHANGED[0]}".format(tables))
-assert in_worker(lambda: len(getattr(tables, "changed".upper()))) == 201
+assert in_worker(lambda: len(getattr(tables, "changed".upper()))) == 20_001
 """,
     },
     "markers": {

@@ -16,7 +16,8 @@ import pickle, sys
 from map_reduce.pickling import HERE
 
 HERE.be_a_worker()
-pickle.dump([pickle.loads(job)[0](0, 0) for job in pickle.load(sys.stdin.buffer)], sys.stdout.buffer)
+jobs = pickle.load(sys.stdin.buffer)
+pickle.dump([pickle.loads(job)[0](0, 0) for job in jobs], sys.stdout.buffer)
 """
 
 OBSERVER = '''
