@@ -317,7 +317,7 @@ class _Gathering:
                 if is_inside and is_own(value) and (name in names or is_any):
                     yield value
 
-    def _state(self) -> state.State | None:
+    def _state(self) -> state.ModulesState | None:
         """Return the state of the modules, and note what the functions share with it."""
         if self._snapshot is None:
             return None
@@ -411,8 +411,8 @@ class _Gathering:
         if not is_own(value):
             for (module, *path), mine in sources.replaced(value, code):
                 self._tell(module, path, mine)
-        elif sys.modules.get(value.__name__) is value:  # others are sent by value
-            self.meet_module(sys.modules[value.__name__])
+        elif id(sys.modules.get(value.__name__)) == id(value):  # others are sent by value
+            self.meet_module(value)
 
     def global_value(self, value: Any) -> Any:
         """Return the object that is sent for a global variable with this value."""

@@ -23,7 +23,7 @@ from map_reduce.pickling.functions import is_sent_by_value, place_of
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.objects import MAINS, is_own
 from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replaced_original
-from map_reduce.pickling.state import KEEP, Node, Piece, PieceReference
+from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
 from map_reduce.tuples import NamedTuple
 
 TYPE_CHECKING = False  # as in ``environment.py``
@@ -63,7 +63,7 @@ class Sender(Protocol):
         """Return the object that is sent for a global variable with this value."""
 
 
-class _Place(NamedTuple):
+class _Location(NamedTuple):
     """Where an object was found first."""
 
     name: str
@@ -75,7 +75,7 @@ class _Place(NamedTuple):
     """The number of those that are instances of installed classes."""
 
 
-class _Writer(NamedTuple):
+class _OpenPiece(NamedTuple):
     file: state.PieceFile
     pickler: pickle.Pickler
     references: state.References
@@ -95,21 +95,21 @@ class Snapshot:
         self._bytes_max = bytes_max
         self._assigned = assigned
         self._installed = state.installed_globals()
-        self._nodes: list[Node] = []
+        self._nodes: list[ObjectNode] = []
         self._values: list[Any] = []  # kept alive, so that no other object gets their id
         self._numbers: dict[int, int] = {}
         self._known: dict[int, int | PieceReference] = {}  # the objects that pieces can refer to
-        self._new: deque[tuple[int, _Place]] = deque()
-        self._unpickled: deque[tuple[int, _Place]] = deque()
-        self._tables: dict[int, _Place] = {}
-        self._writers: list[_Writer] = []
+        self._new: deque[tuple[int, _Location]] = deque()
+        self._unpickled: deque[tuple[int, _Location]] = deque()
+        self._tables: dict[int, _Location] = {}
+        self._writers: list[_OpenPiece] = []
         self._shared: set[int | PieceReference] = set()
         self._containers = 0
 
     def add(self, modules: Iterable[types.ModuleType]) -> None:
         """Add modules, and everything that they refer to."""
         for module in modules:
-            self._part(module, _Place(module.__name__, ""))
+            self._part(module, _Location(module.__name__, ""))
         while self._new or self._unpickled:
             # Pieces come last, so that they refer to nodes instead of containing their objects.
             describe = self._describe if self._new else self._pickle
@@ -120,7 +120,7 @@ class Snapshot:
                 raise
             except Exception as error:  # noqa: BLE001  a user's metaclass can raise anything
                 signature = unsent.signature_of(self._values[number])
-                node = Node(state.UNSENT, place.name, (signature, repr(error), False))
+                node = ObjectNode(state.UNSENT, place.name, (signature, repr(error), False))
                 self._known.pop(id(self._values[number]), None)
             self._nodes[number] = node._replace(
                 is_installed=id(self._values[number]) in self._installed
@@ -148,7 +148,7 @@ class Snapshot:
             return False
         self._nodes[number] = node._replace(piece=len(self._writers))
         digest = file.hash.digest()
-        self._writers.append(_Writer(file, pickler, state.References({}), file.size, digest))
+        self._writers.append(_OpenPiece(file, pickler, state.References({}), file.size, digest))
         return True
 
     def reference_to(self, value: Any) -> int | PieceReference | None:
@@ -196,7 +196,7 @@ class Snapshot:
                 todo += (part for name in new for part in variables[name])
         return names, {part[0] for part in seen - {KEEP}}
 
-    def finish(self, reached: set[int], spare_bytes: int) -> state.State:
+    def finish(self, reached: set[int], spare_bytes: int) -> state.ModulesState:
         """Return the graph.
 
         Args:
@@ -225,10 +225,10 @@ class Snapshot:
                 pickler.persistent_id = _nothing  # type: ignore[method-assign]
                 pickler.dump({index: contained[index] for index in indexes})
                 data = None if file.chunks is None else b"".join(file.chunks)
-            pieces.append(Piece(data, size, digest, type(pickler) is state.TreePickler))
-        return state.State([*self._with_care(reached)], pieces)
+            pieces.append(PickledPiece(data, size, digest, type(pickler) is state.TreePickler))
+        return state.ModulesState([*self._with_care(reached)], pieces)
 
-    def _with_care(self, reached: set[int]) -> Iterator[Node]:
+    def _with_care(self, reached: set[int]) -> Iterator[ObjectNode]:
         """Yield the nodes, and say which objects of installed classes can be changed in place.
 
         A package that makes the user's classes, such as an ORM, links its objects with these
@@ -243,7 +243,7 @@ class Snapshot:
             if is_linked and number not in reached and node.form in (state.PICKLED, state.INSTANCE):
                 reason = "it belongs to the models, and no function names it"
                 detail = unsent.signature_of(value), reason, False
-                yield Node(state.UNSENT, node.name, detail, piece=node.piece)
+                yield ObjectNode(state.UNSENT, node.name, detail, piece=node.piece)
             elif node.form == state.PICKLED:
                 yield node._replace(detail=number in reached and not is_linked)
             else:
@@ -251,28 +251,28 @@ class Snapshot:
 
     # -------------------------------------------------------------- nodes
 
-    def _part(self, value: Any, place: _Place) -> Any:
+    def _part(self, value: Any, place: _Location) -> Any:
         kind = type(value)
         if kind in ATOMS and (kind not in (str, bytes) or len(value) <= ATOM_BYTES_MAX):
             return value
         if id(value) not in self._numbers:
             self._numbers[id(value)] = len(self._nodes)
             self._new.append((len(self._nodes), place))
-            self._nodes.append(Node(state.PICKLED, place.name))
+            self._nodes.append(ObjectNode(state.PICKLED, place.name))
             self._values.append(value)
         return (self._numbers[id(value)],)
 
-    def _describe(self, number: int, value: Any, place: _Place) -> Node:
+    def _describe(self, number: int, value: Any, place: _Location) -> ObjectNode:
         if (name := self._name_of(value)) is not None:
-            return Node(state.NAMED, place.name, name)
+            return ObjectNode(state.NAMED, place.name, name)
         form = self._form_of(value)
         if form == state.PICKLED:
             self._unpickled.append((number, place))
-            return Node(form, place.name)
+            return ObjectNode(form, place.name)
         if form != state.COMPOSED:
             self._known[id(value)] = number
         token = markers.register(value) if markers.is_marker(value) else None
-        node = Node(form, place.name, self._detail_of(form, value, place), token=token)
+        node = ObjectNode(form, place.name, self._detail_of(form, value, place), token=token)
         if form == state.MARKER:
             return node
         if form == state.CLASS and node.detail[1] is not None:
@@ -356,13 +356,13 @@ class Snapshot:
             return False
         return self._sender.imports(module.__name__)
 
-    def _detail_of(self, form: int, value: Any, place: _Place, refusal: str = "") -> Any:
+    def _detail_of(self, form: int, value: Any, place: _Location, refusal: str = "") -> Any:
         kind = type(value)
         if form == state.MODULE:
             return value.__name__
         if form == state.CLASS:
             for base in value.__bases__:
-                self._part(base, _Place(base.__qualname__, ""))
+                self._part(base, _Location(base.__qualname__, ""))
             identifier = None if place_of(value) else machinery._get_or_create_tracker_id(value)
             return (value.__module__, value.__qualname__), identifier
         if form == state.FUNCTION:
@@ -377,7 +377,7 @@ class Snapshot:
         name = kind.__module__, kind.__qualname__
         return name, variant, self._part(kind, place), factory, refusal
 
-    def _parts(self, form: int, value: Any, place: _Place) -> list[tuple[Any, Any]]:
+    def _parts(self, form: int, value: Any, place: _Location) -> list[tuple[Any, Any]]:
         is_data = form in (state.INSTANCE, state.MAPPING, state.COLLECTION) or type(value) is tuple
         level = place.level + 1 if is_data else 0
         is_kept = _kept_by(form, value)
@@ -393,7 +393,7 @@ class Snapshot:
             else:
                 shown = repr(key)[:40] if type(key) in ATOMS else "…"
                 name, variable = f"{place.name}[{shown}]", place.variable
-            inner = _Place(name, variable, level, place.installed_level)
+            inner = _Location(name, variable, level, place.installed_level)
             if is_kept(key, held):
                 parts.append((key, KEEP))
                 continue
@@ -403,7 +403,7 @@ class Snapshot:
 
     # -------------------------------------------------------------- pieces
 
-    def _pickle(self, number: int, value: Any, place: _Place) -> Node:
+    def _pickle(self, number: int, value: Any, place: _Location) -> ObjectNode:
         node = self._nodes[number]
         try:
             return node._replace(piece=self._piece_for(node, value, place))
@@ -425,15 +425,15 @@ class Snapshot:
             self._known[id(value)] = number
             inner = place._replace(installed_level=place.installed_level + (not is_users))
             detail = self._detail_of(state.INSTANCE, value, place, reason)
-            return Node(
+            return ObjectNode(
                 state.INSTANCE, place.name, detail, self._parts(state.INSTANCE, value, inner)
             )
         if place.name in self._assigned and len(signature) == 1:
             signature = ()  # nothing shows that the import makes an equal one
         is_optional = place.installed_level > 0 or place.variable in self._made_on_demand()
-        return Node(state.UNSENT, place.name, (signature, reason, is_optional))
+        return ObjectNode(state.UNSENT, place.name, (signature, reason, is_optional))
 
-    def _piece_for(self, node: Node, value: Any, place: _Place) -> int:
+    def _piece_for(self, node: ObjectNode, value: Any, place: _Location) -> int:
         is_contents = node.form not in (state.PICKLED, state.CLASS)
         content = state.contents_of(node.form, value) if is_contents else value
         if node.form == state.PICKLED and not place.level:
@@ -451,7 +451,7 @@ class Snapshot:
             if defined is not None:
                 self._known[id(value)] = defined
         number = len(self._writers)
-        self._writers.append(_Writer(file, pickler, references, file.size, file.hash.digest()))
+        self._writers.append(_OpenPiece(file, pickler, references, file.size, file.hash.digest()))
         self._known.update((key, (number, at)) for at, key in enumerate(references.contained))
         return number
 

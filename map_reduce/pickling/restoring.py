@@ -26,7 +26,7 @@ from map_reduce.pickling import PROTOCOL, markers, objects, state, unsent
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.rebuild import HERE
-from map_reduce.pickling.state import KEEP, Node, PieceReference, State
+from map_reduce.pickling.state import KEEP, ModulesState, ObjectNode, PieceReference
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ _OF_THREADS = frozenset(("threading", "queue", "logging", "concurrent", "multipr
 class Restorer:
     """Makes the objects of a state."""
 
-    def __init__(self, given: State) -> None:
+    def __init__(self, given: ModulesState) -> None:
         self._nodes = given.nodes
         self._pieces = given.pieces
         self._objects: dict[int, Any] = {}
@@ -98,7 +98,7 @@ class Restorer:
                         todo += self._children(self._nodes[cell[0]], there.__closure__[key])
             todo += self._children(node, there)
 
-    def _children(self, node: Node, there: Any) -> Iterable[tuple[Any, Any]]:
+    def _children(self, node: ObjectNode, there: Any) -> Iterable[tuple[Any, Any]]:
         """Return the parts of a node with the objects in their places."""
         if not node.parts:
             return ()
@@ -110,7 +110,7 @@ class Restorer:
             for key, part in node.parts
         ]
 
-    def _fits(self, node: Node, there: Any) -> bool:
+    def _fits(self, node: ObjectNode, there: Any) -> bool:
         """Whether an object of this process can become that of the node."""
         form, kind = node.form, type(there)
         if id(there) in self._known:
@@ -139,7 +139,7 @@ class Restorer:
             return bool((_name_of(kind), there._name_ if is_member else limit) == node.detail[:2])
         return False
 
-    def _is_same_function(self, node: Node, there: types.FunctionType) -> bool:
+    def _is_same_function(self, node: ObjectNode, there: types.FunctionType) -> bool:
         module, code = node.detail
         if there.__globals__.get("__name__") != module or there.__code__ != marshal.loads(code):
             return False
@@ -190,7 +190,7 @@ class Restorer:
             self._fill(part[0], levels - 1)
         return value
 
-    def _make(self, number: int, node: Node) -> Any:
+    def _make(self, number: int, node: ObjectNode) -> Any:
         form, there = node.form, self._paired.get(number, _ABSENT)
         if form == state.MODULE:
             return importlib.import_module(node.detail)
@@ -217,7 +217,7 @@ class Restorer:
             return self._composed(node, there)
         return self._empty(node)
 
-    def _composed(self, node: Node, there: Any) -> Any:
+    def _composed(self, node: ObjectNode, there: Any) -> Any:
         parts = [self._complete(part) for _, part in node.parts]
         if there is not _ABSENT:
             present = [value for _, value in state.entries_of(node.form, there)]
@@ -226,7 +226,7 @@ class Restorer:
         kind = next(one for one in state.COMPOSITIONS if _name_of(one) == node.detail)
         return state.COMPOSITIONS[kind][1](*parts)
 
-    def _empty(self, node: Node) -> Any:
+    def _empty(self, node: ObjectNode) -> Any:
         _, variant, kind_part, _, refusal = node.detail
         if refusal:
             return unsent.Placeholder(node.name, refusal)
@@ -241,7 +241,7 @@ class Restorer:
 
     # -------------------------------------------------------------- pieces
 
-    def _unpickled(self, node: Node, there: Any) -> Any:
+    def _unpickled(self, node: ObjectNode, there: Any) -> Any:
         assert node.piece is not None
         is_free = there is not _ABSENT and id(there) not in self._known
         if is_free and self._is_unchanged(node.piece, there, is_contents=False):
@@ -328,7 +328,7 @@ class Restorer:
         except Exception as error:  # noqa: BLE001  a user's __hash__ can raise anything
             self._replace(number, _unloadable(node, error))
 
-    def _entries(self, node: Node, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
+    def _entries(self, node: ObjectNode, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
         """Return the keys and values that the object must have."""
         present = {k: v for k, v in state.entries_of(node.form, target) if type(k) in ATOMS}
         entries = []
@@ -427,13 +427,14 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def _can_take_over(there: Any, value: Any) -> bool:
-    kind: Any = type(there)
+    kind = type(there)
+    has_setter = any("__setattr__" in vars(base) for base in kind.__mro__[:-1])
     return (
         kind is type(value)
         and there is not value
         and kind.__module__.partition(".")[0] not in _OF_THREADS
         and has_plain_state(there)
-        and kind.__setattr__ is object.__setattr__
+        and not has_setter
         and not hasattr(kind, "__del__")
         and not copyreg._slotnames(kind)  # type: ignore[attr-defined]
     )
@@ -447,5 +448,5 @@ def _find(module: str, name: str) -> Any:
     return functools.reduce(getattr, filter(None, name.split(".")), importlib.import_module(module))
 
 
-def _unloadable(node: Node, error: Exception) -> Any:
+def _unloadable(node: ObjectNode, error: Exception) -> Any:
     return unsent.Placeholder(node.name, f"{type(error).__name__}: {error}")

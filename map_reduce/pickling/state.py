@@ -1,8 +1,8 @@
 """The format in which the state of the user's modules is sent.
 
 The state is a graph. Each module, class, function, closure variable, container and instance that
-the modules can reach is a :class:`Node`, so two names for one object refer to one node. Other
-objects, and the contents of large containers, are pickled as a :class:`Piece`.
+the modules can reach is a :class:`ObjectNode`, so two names for one object refer to one node. Other
+objects, and the contents of large containers, are pickled as a :class:`PickledPiece`.
 
 ``client/snapshot.py`` makes the graph, and ``restoring.py`` applies it in a worker process. Both
 take objects apart with the functions of this module.
@@ -48,7 +48,7 @@ PieceReference = tuple[int, int]
 """The number of a piece, and the number of an object in it."""
 
 
-class Node(NamedTuple):
+class ObjectNode(NamedTuple):
     """One object of the script. A *part* is an atom, ``(number of a node,)`` or :data:`KEEP`."""
 
     form: int
@@ -66,7 +66,7 @@ class Node(NamedTuple):
     """See ``markers.py``."""
 
 
-class Piece(NamedTuple):
+class PickledPiece(NamedTuple):
     """A pickle that can refer to nodes, and to objects of earlier pieces."""
 
     data: bytes | None
@@ -77,11 +77,11 @@ class Piece(NamedTuple):
     """Whether :class:`TreePickler` has made it."""
 
 
-class State(NamedTuple):
+class ModulesState(NamedTuple):
     """The state of all modules that are sent."""
 
-    nodes: Sequence[Node]
-    pieces: Sequence[Piece]
+    nodes: Sequence[ObjectNode]
+    pieces: Sequence[PickledPiece]
 
 
 def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
