@@ -105,6 +105,11 @@ class InputError(MapReduceError):
     """The input cannot be read."""
 
 
+def is_missing_package(error: InputError) -> bool:
+    """Whether input cannot be read only because a package is not installed."""
+    return isinstance(error.__cause__ or error.__context__, ImportError)
+
+
 class InputMissingError(InputError):
     """The file does not exist, or no file matches the pattern."""
 

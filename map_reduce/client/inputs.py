@@ -58,6 +58,7 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
     JobError,
+    is_missing_package,
     shortened,
 )
 from map_reduce.files import INPUT_FORMATS, Files
@@ -555,7 +556,7 @@ def _files(
                 if is_pipe:
                     pipes.append(absolute)
             except InputError as error:
-                if not may_leave_out:
+                if not may_leave_out or is_missing_package(error):
                     raise
                 errors.append(error)
                 name = _shown(match) if isinstance(match, str) else at_addresses.name_of(match)

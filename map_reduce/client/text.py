@@ -27,7 +27,7 @@ import msgspec
 
 from map_reduce.client.cutting import last_shares
 from map_reduce.client.inputs import FileInput
-from map_reduce.errors import InputChangedError, InputError
+from map_reduce.errors import InputChangedError, InputError, is_missing_package
 from map_reduce.inputs.files import (
     OpenFile,
     Text,
@@ -173,7 +173,7 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                     splits.append(whole)
                 total_bytes += whole.end
         except InputError as error:
-            if not files.may_leave_out:
+            if not files.may_leave_out or is_missing_package(error):
                 raise
             unread.append(UnreadFile(files.name_of(path), str(error)))
     found = _combined(splits, wanted, slots)
@@ -409,11 +409,12 @@ def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile
                 try:
                     yield from _blocks((text,))
                 except InputError as error:
-                    if not files.may_leave_out or text.path == files.name_of(path):
+                    is_whole = text.path == files.name_of(path)
+                    if not files.may_leave_out or is_whole or is_missing_package(error):
                         raise
                     yield UnreadFile(text.path, str(error))  # an archive can have more files
         except InputError as error:
-            if not files.may_leave_out:
+            if not files.may_leave_out or is_missing_package(error):
                 raise
             yield UnreadFile(files.name_of(path), str(error))
 
