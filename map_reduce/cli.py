@@ -653,10 +653,9 @@ def _run(options: argparse.Namespace) -> int:
     form = split_format(options.format or "jsonl")[0]
     if options.output is not None and form in BY_TASKS and given["by"] is None:
         asked_of_results["save_as"] = options.format or "jsonl"
-    # The functions' own output goes to standard error, because it is no result.
     with (
         plain_warnings(),
-        ServerInterface(options.address, certs=options.certs_folder, prints=sys.stderr) as server,
+        ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
         paths = ("/dev/stdin" if path == "-" else path for path in options.files)
         how = {name: getattr(options, name) for name in FLAGS_OF_INPUTS}
