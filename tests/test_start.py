@@ -51,7 +51,7 @@ OF_NO_USE = {
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
     OF_NO_USE |= {"tempfile", "shutil"}
 
-MODULES_MAX = 86
+MODULES_MAX = 90
 """How many modules of this library a small job loads. One that only few jobs need can be loaded
 late: see ``map_reduce/late.py``."""
 

@@ -64,8 +64,9 @@ class ServerInterface:
         slots: number of worker processes of an embedded node; by default one for each processor.
         progress: whether to show a progress bar; None: on terminals only.
         quiet: do not say on standard error which cluster is used.
-        prints: file for what functions print on an embedded node; None: standard output and
-            standard error. On a cluster, use :meth:`JobHandle.logs`.
+        prints: file for what functions print on an embedded node, each line labelled with its task.
+            None: standard output and standard error, with labels only on terminals and in
+            notebooks. On a cluster, use :meth:`JobHandle.logs`.
 
     Raises:
         NoNodeError: no node answers at the address.

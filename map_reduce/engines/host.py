@@ -12,14 +12,18 @@ The engine calls the functions at the end of this module.
 from __future__ import annotations
 
 import atexit
+import hashlib
+import os
 import platform
 import shutil
+import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -41,6 +45,9 @@ from map_reduce.workers.port import Assignment, LocalInput, LocalSource, Made
 
 IDLE_S = 60.0
 
+HOLD_S = 0.05
+"""How long a call without work keeps its slot, so that others go to other workers."""
+
 EngineFuture = Future[tuple[Outcome, Made]]
 
 
@@ -48,7 +55,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     """An attempt that is sent to an engine's worker.
 
     The slices of its call, followed by ``passed``, are the bytes of the functions, of the split,
-    and of the other input (``LocalInput.sources``), if there are any.
+    and of the other input (``LocalInput.sources``), if there are any. ``tried``: the sites that
+    decline it (``search.py``).
     """
 
     order: StartAttempt
@@ -56,15 +64,17 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     functions: bool = False
     split: bool = False
     passed: tuple[bytes, ...] = ()
+    tried: tuple[str, ...] = ()
 
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
-    if it is too large for the outcome."""
+    if it is too large for the outcome. ``site``: where it ran."""
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]
     result: bytes | None
+    site: str = ""
 
 
 class EngineWorker(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +82,17 @@ class EngineWorker(msgspec.Struct, frozen=True, array_like=True):
 
     version: str
     python: str
+
+
+@cache
+def _site_of(pid: int) -> str:
+    facts = platform.node(), os.getuid(), os.getcwd(), sys.executable, sorted(os.environ.items())
+    return hashlib.sha256(ascii(facts).encode()).hexdigest()[:16]
+
+
+def site() -> str:
+    """A name that workers share if they have the same machine, user, folder and environment."""
+    return _site_of(os.getpid())
 
 
 class AttemptHost:
@@ -110,9 +131,9 @@ class AttemptHost:
                 output = output.read_bytes()
                 Path(str(made)).unlink()
         if isinstance(outcome, MapOutput):
-            return HostedOutcome(outcome, tuple(lines), None), output
+            return HostedOutcome(outcome, tuple(lines), None, site()), output
         result = None if made is None else output
-        return HostedOutcome(outcome, tuple(lines), result), b""
+        return HostedOutcome(outcome, tuple(lines), result, site()), b""
 
     def stop(self, attempt: AttemptId) -> None:
         """End an attempt if it runs here."""
@@ -183,8 +204,12 @@ atexit.register(HOST.leave)
 
 
 def attempt(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and a map's output."""
+    """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and a map's output; or
+    nothing if this site declines."""
     hosted = msgpack_decoder(HostedAttempt).decode(argument)
+    if hosted.tried and site() in hosted.tried:
+        time.sleep(HOLD_S)
+        return b"", b""
     folder = HOST.folder(hosted.hash_seed)
     try:
         outcome, output = HOST.run(hosted, _put_down(hosted, given, folder))
@@ -232,6 +257,12 @@ def keep(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
 def greet(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return this process's versions, as an EngineWorker."""
     return msgspec.msgpack.encode(EngineWorker(VERSION, PYTHON)), b""
+
+
+def identify(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+    """Return this worker's site, and numbers that identify its slot, separated by spaces."""
+    time.sleep(HOLD_S)
+    return f"{site()} {os.getpid()} {threading.get_ident()}".encode(), b""
 
 
 def look(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:

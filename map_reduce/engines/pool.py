@@ -31,6 +31,7 @@ import msgspec
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines import Engine, EngineCall, ExecutorEngine, Returned, Slice, host
+from map_reduce.engines.search import Search, Sites
 from map_reduce.errors import ClusterError, ConfigError, Refused
 from map_reduce.folders import Scratch
 from map_reduce.messages import (
@@ -99,6 +100,7 @@ class EnginePool:
     def __init__(self, engine: Engine, *, hash_seed: int, scratch: Path) -> None:
         self.slots = getattr(engine, "at_once", engine.slots)
         self._engine = engine
+        self._sites = Sites(engine)
         self._hash_seed = hash_seed
         self._scratch = scratch
         self._numbers = itertools.count()
@@ -232,19 +234,26 @@ class EnginePool:
             for task in tasks:
                 self._failed(task, error)
             return
-        for task, future in zip(tasks, futures, strict=True):
-            with self._lock:
-                wanted = task in self._tasks
-                if wanted:
-                    self._tasks[task] = future
-            if wanted:
-                future.add_done_callback(partial(self._note_end, task))
-            else:
-                _cancel(task, future)
+        for task, call, future in zip(tasks, calls, futures, strict=True):
+            self._follow(task, call, future)
 
-    def _note_end(self, task: Assignment, future: Future[Returned]) -> None:
+    def _follow(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
+        """Report the task when the future is done. ``call``: for a search on other workers, or None
+        if this is the future of that search."""
+        with self._lock:
+            wanted = task in self._tasks
+            if wanted:
+                self._tasks[task] = future
+        if wanted:
+            future.add_done_callback(partial(self._note_end, task, call))
+        else:
+            _cancel(task, future)
+
+    def _note_end(
+        self, task: Assignment, call: EngineCall | None, future: Future[Returned]
+    ) -> None:
         """Called by a thread of the engine."""
-        self._events.put(partial(self._ended, task, future))
+        self._events.put(partial(self._ended, task, call, future))
 
     def _call_for(self, task: Assignment) -> EngineCall:
         """Build the call for a task. Raises Lacking."""
@@ -266,6 +275,9 @@ class EnginePool:
                 slices.append(self._kept[source.name].slice(source.offset, source.length_bytes))
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
+        if order.skipping is not None:
+            skipping = msgspec.structs.replace(order.skipping, has_other_nodes=True)
+            order = msgspec.structs.replace(order, skipping=skipping)
         hosted = host.HostedAttempt(
             order,
             self._hash_seed,
@@ -312,7 +324,7 @@ class EnginePool:
         for task in self._lacking.pop(name, []):
             self._failed(task, error)
 
-    def _ended(self, task: Assignment, future: Future[Returned]) -> None:
+    def _ended(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
         if task.stopped:
             return
         try:
@@ -322,6 +334,10 @@ class EnginePool:
             self._failed(task, error)
             return
         outcome, made = hosted.outcome, None
+        self._sites.note(hosted.site)
+        if call is not None and isinstance(outcome, Failed) and outcome.is_local:
+            self._follow(task, None, Search(self._engine, self._sites, call, hosted).future)
+            return
         if isinstance(outcome, MapOutput):
             name = names.map_output(task.order.attempt)
             self._kept[name] = Kept(returned.kept, sum(outcome.sizes))

@@ -27,7 +27,8 @@ report::
   report is under way, the old master's answer counts for nothing, and the report is sent again.
 - **Room.** If many jobs have work for a node, it turns most of them away. They need not keep
   asking: as attempts end, the node invites as many masters as it has room for. The longest wait
-  comes first; twice the priority counts as twice the wait.
+  comes first; twice the priority counts as twice the wait. New jobs also need a seat
+  (``admission.py``).
 - **Returned input records** (``jobs/scheduler.py``). The node reports them to the master until it
   confirms. A new master learns the input record before which the attempt ends.
 - **Silence.** If a master does not answer or does not know the job, the node asks the job's
@@ -59,6 +60,7 @@ import msgspec
 
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.jobs.admission import Admission
 from map_reduce.jobs.fetching import LostSource
 from map_reduce.jobs.surroundings import (
     AskNode,
@@ -163,6 +165,7 @@ class Services:
         give_up_s: the node gives up a job after no node has known it for this long.
         is_over: whether a job is known to have ended.
         holds: whether this node has the map output with a given name.
+        slots: with fewer attempts than this, the node admits any job.
     """
 
     def __init__(
@@ -173,6 +176,7 @@ class Services:
         give_up_s: float,
         is_over: Callable[[str], bool],
         holds: Callable[[str], bool],
+        slots: float = math.inf,
     ) -> None:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
@@ -182,6 +186,8 @@ class Services:
         self._turned_away: dict[str, _TurnedAway] = {}  # jobs that were refused for lack of room
         self._invited: set[str] = set()  # jobs told of room lately; orders are on their way
         self._kept = KeptOutcomes()
+        self._admission = Admission()
+        self._slots = slots
         self._now_s = now_s
         self._attempts_max = attempts_max
         self._give_up_s = give_up_s
@@ -198,12 +204,21 @@ class Services:
         if order.attempt in self.orders or order.attempt in self._kept:
             return Done(), False  # the order was sent twice
         self._invited.discard(order.attempt.job_id)
-        if len(self.orders) >= self._attempts_max and self._has_its_share(order):
+        is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
+        if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
             turned_away = _TurnedAway(self._now_s(), order.priority)
             self._turned_away.setdefault(order.attempt.job_id, turned_away)
             return Busy(), False
+        self._admission.admit(order.attempt.job_id, self._now_s())
         self.orders[order.attempt] = order
         return Done(), True
+
+    def _free_seats(self) -> float:
+        """How many more jobs can be admitted, besides those that were invited."""
+        active = {attempt.job_id for attempt in self.orders}
+        seats = self._admission.free_seats(active, self._now_s())
+        invited = sum(job_id not in self._admission for job_id in self._invited)
+        return max(seats, self._slots - len(self.orders)) - invited
 
     def is_behind_others(self, order: StartAttempt, slots: int) -> bool:
         """Whether an attempt has to wait because attempts of other jobs use the slots."""
@@ -295,6 +310,7 @@ class Services:
         self._turned_away.pop(job_id, None)
         self._invited.discard(job_id)
         self._kept.forget(job_id)
+        self._admission.forget(job_id)
 
     # ------------------------------------------------------------------ what masters are told
 
@@ -325,6 +341,10 @@ class Services:
     def ended(self, order: StartAttempt, outcome: Outcome) -> None:
         if self.wants(order):
             self.unreported[order.attempt] = outcome
+            work_s = math.inf  # a job with failures is unlikely to end soon
+            if isinstance(outcome, MapOutput | ReduceOutput):
+                work_s = outcome.counts.wall_s
+            self._admission.add_work(order.attempt.job_id, work_s, self._now_s())
 
     def report(self, order: StartAttempt, me: Member) -> tuple[Address, AttemptEnded] | None:
         """The master to tell of an attempt's end, and the report; None if none is due."""
@@ -352,9 +372,11 @@ class Services:
         now_s = self._now_s()
         room = self._attempts_max - len(self.orders) - len(self._invited)
         for _ in range(min(room, len(self._turned_away))):
-            job_id = max(
-                self._turned_away, key=lambda job_id: self._turned_away[job_id].claim(now_s)
-            )
+            has_seat = self._free_seats() > 0
+            waiting = [job for job in self._turned_away if has_seat or job in self._admission]
+            if not waiting:
+                break
+            job_id = max(waiting, key=lambda job_id: self._turned_away[job_id].claim(now_s))
             del self._turned_away[job_id]
             self._invited.add(job_id)
             invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
@@ -579,6 +601,8 @@ def _size_of(line: WrittenLine) -> int:
 
 
 def _cut(line: WrittenLine) -> WrittenLine:
+    if line.raw:
+        line = msgspec.structs.replace(line, raw=b"")
     more = len(line.text) - LINE_CHARACTERS_MAX
     if more <= 0:
         return line
@@ -771,6 +795,7 @@ class Attempts:
             give_up_s=give_up_s,
             is_over=is_over,
             holds=lambda name: store.bytes_of(name) is not None or store.path_of(name) is not None,
+            slots=pool.slots,
         )
         self._checks: dict[str, _Check] = {}
 
@@ -937,7 +962,7 @@ class Attempts:
         lost = (error.source,) if isinstance(error, LostSource) else ()
         kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
         message = f"node {self._me} could not fetch what {order.attempt} needs: {error}"
-        return Failed(Failure(kind, message), retry=True, lost_sources=lost)
+        return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))
 
     def _feed_check(self, order: StartAttempt) -> Steps[None]:
         def ended(outcome: Outcome, made: Made) -> None:
@@ -968,7 +993,7 @@ class Attempts:
             if not isinstance(error, MapReduceError | OSError):
                 log.exception("the output of %s could not be kept", order.attempt)
             failure = Failure("ClusterError", f"node {self._me} could not store a result: {error}")
-            outcome = Failed(failure, retry=True)
+            outcome = Failed(failure, retry=True, is_local=isinstance(error, OSError))
         with self._lock:
             self._services.ended(order, outcome)
         self._done.attempt_ended(order.attempt.phase, outcome)

@@ -222,6 +222,10 @@ class Nodes:
         """Nodes with slots that are not resting, with or without room."""
         return (node for node in self if node.slots > 0 and node.group != _RESTING)
 
+    def able(self, readers_only: bool) -> Iterator[NodeState]:
+        """Nodes with slots, with or without room, also if they are resting."""
+        return (node for node in self if node.slots > 0 and (node.reader or not readers_only))
+
     def _move(self, node: NodeState, group: int) -> None:
         if node.group != _NOWHERE:
             del self._groups[node.group][node]
@@ -337,20 +341,25 @@ class Needs(NamedTuple):
     """What a task requires of a node."""
 
     reader: bool  # it must see the input files
-    avoid: frozenset[Member]  # it is none of these, if there is another
+    avoid: frozenset[Member]  # it is none of these, if another is awake
+    unfit: frozenset[Member] = frozenset()  # nor of these, if there is another, awake or not
+    tried: frozenset[Member] = frozenset()  # the same, with less weight
 
     @classmethod
     def of(cls, task: Task) -> Needs:
-        return cls(task.readers_only, task.avoid)
+        return cls(task.readers_only, task.avoid, task.unfit, frozenset(task.evidence.nodes))
 
     def met_by(self, node: NodeState, nodes: Nodes) -> bool:
-        """Whether the node can run the task, and no better node is awake."""
+        """Whether the node can run the task, and the task need not wait for a better node."""
         if self.reader and not node.reader:
             return False
-        return node.member not in self.avoid or not any(
-            (other.reader or not self.reader) and other.member not in self.avoid
-            for other in nodes.awake()
-        )
+        if node.member not in self.avoid:  # which includes the other two sets
+            return True
+        best = [*nodes.able(self.reader)]
+        for worse in (self.unfit, self.tried):
+            best = [other for other in best if other.member not in worse] or best
+        better = {other for other in best if other.member not in self.avoid}
+        return node in best and better.isdisjoint(nodes.awake())
 
 
 ANY_READER = Needs(reader=True, avoid=frozenset())

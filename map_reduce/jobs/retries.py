@@ -7,15 +7,17 @@
     for good (no pairs, an unhashable key, bad input)     fails
     with an exception at a record, the first time         is tried again, elsewhere, with care
     with the same exception at the same record again      fails: it would happen again
+    for a reason that can be the node (a missing package) goes to every other node first
+    with doubtful records, if records can be left out     is tried again (``evidence.py``)
     with an error that may pass (OSError, MemoryError)    is tried again, up to attempts_max
     with its process, killed or broken                    is tried again, up to attempts_max
     out of time                                           is tried again once
 
 If the job allows bad input records to be left out, a worker itself leaves out those that raise or
 give no pairs. Records that end the whole attempt are found here. The record that a careful attempt
-was at is *convicted* if it is surely to blame (its process crashed, or the record took half of the
-attempt's time), or if two attempts ended at it. The next attempts leave it out, and the task's
-failures are forgotten, so a task with many such records still ends.
+was at is *convicted* if it is surely to blame (its process crashed on every node, or the
+record took half of the attempt's time), or if two attempts ended at it. The next attempts leave it
+out, and the task's failures are forgotten, so a task with many such records still ends.
 
 **Backups.** A task on a slow node delays the whole job once all others are done. So nodes with free
 slots that no task waits for get *backup attempts* at tasks that lag (Dean and Ghemawat 2004,
@@ -56,6 +58,7 @@ from map_reduce.errors import (
     Refused,
     TaskTimeoutError,
 )
+from map_reduce.jobs.evidence import furthest
 from map_reduce.jobs.ledger import Commits, Ledger, ProgressCount
 from map_reduce.jobs.nodes import Nodes, NodeState
 from map_reduce.jobs.tasks import Attempt, Ending, MapTask, Task
@@ -71,6 +74,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.work import DOUBTFUL_MAX
 from map_reduce.tuples import NamedTuple
 
 KNOWN_BAD_MAX = 100
@@ -84,7 +88,8 @@ class Blame:
         attempts_max: how many attempts at a task can fail through their own fault.
     """
 
-    def __init__(self, rules: TaskRules, attempts_max: int, ledger: Ledger) -> None:
+    def __init__(self, rules: TaskRules, attempts_max: int, ledger: Ledger, nodes: Nodes) -> None:
+        self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
         self._ledger = ledger
@@ -94,19 +99,45 @@ class Blame:
         task, suspect = attempt.task, failed.suspect
         if not failed.retry:
             return with_those_before(failed.failure, self._ledger.tally.shown().skipped)
+        node = attempt.node.member
+        if failed.doubtful:
+            if self._gains_evidence(task, node, failed):
+                return None
+        elif failed.is_local:
+            task.avoid |= {node}
+            task.unfit |= {node}
+            if suspect is not None and suspect.sure:
+                task.last_crash = suspect = furthest(suspect, task.last_crash or suspect)
+            if self._fit_nodes(task):
+                return None
         if self._rules.skips and suspect is not None and is_convicted(task, suspect):
             return self._convict(task, suspect)
         if repeats(task, failed):
-            return repeated(task, failed.failure)
-        node = attempt.node.member
-        task.endings += (Ending(attempt.id, node, failed.failure.kind, suspect),)
+            return with_unfit_nodes(task, repeated(task, failed.failure))
+        task.endings = (*task.own_endings, Ending(attempt.id, node, failed.failure.kind, suspect))
         task.avoid |= {node}
         if len(task.endings) >= self._attempts_max:
-            return gave_up(task, failed.failure)
+            return with_unfit_nodes(task, gave_up(task, failed.failure))
         return None
 
+    def _fit_nodes(self, task: Task) -> list[Member]:
+        """The nodes that can run the task, as far as is known."""
+        able = self._nodes.able(task.readers_only)
+        return [node.member for node in able if node.member not in task.unfit]
+
+    def _gains_evidence(self, task: Task, node: Member, failed: Failed) -> bool:
+        """Note an attempt's doubtful records. Returns False if it ends a round that has confirmed
+        no further record, which counts as a failed attempt."""
+        task.avoid |= {node}
+        task.unfit -= {node}
+        task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)
+        if not evidence.is_complete(self._fit_nodes(task)):
+            return True
+        task.evidence = evidence.concluded()
+        return len(evidence.confirmed) < len(task.evidence.confirmed) <= DOUBTFUL_MAX
+
     def _convict(self, task: Task, suspect: Suspect) -> Failure | None:
-        task.endings = ()
+        task.endings, task.unfit, task.last_crash = (), frozenset(), None
         if any(_same(suspect, known) for known in task.known_bad):
             return None  # by an attempt that began before this was known, such as a backup
         task.known_bad += (suspect,)
@@ -118,13 +149,19 @@ class Blame:
             return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
         return None
 
-    def skipping(self, task: Task) -> Skipping | None:
-        """What an attempt at the task can leave out, or None if nothing."""
+    def skipping(self, task: Task, node: NodeState) -> Skipping | None:
+        """What an attempt at the task on this node can leave out, or None if nothing."""
         if not self._rules.skips:
             return None
         left = self._rules.skips_max
+        confirmed = task.evidence.confirmed
+        if task.evidence.nodes:
+            confirmed = task.evidence.confirmed_for(node.member, self._fit_nodes(task))
         return Skipping(
-            max(0, left - self._ledger.tally.skipped) if left >= 0 else -1, task.known_bad
+            max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
+            task.known_bad,
+            tuple(sorted(confirmed)),
+            any(other is not node for other in self._nodes.able(task.readers_only)),
         )
 
     def excess(self) -> Failure | None:
@@ -170,7 +207,7 @@ def is_convicted(task: Task, suspect: Suspect) -> bool:
 def repeats(task: Task, failed: Failed) -> bool:
     """Whether this failure has happened before, so that a third attempt is hopeless."""
     if failed.failure.kind == TaskTimeoutError.__name__:
-        return any(ending.kind == failed.failure.kind for ending in task.endings)
+        return any(ending.kind == failed.failure.kind for ending in task.own_endings)
     suspect = failed.suspect
     if suspect is None or not suspect.cause:
         return False
@@ -303,6 +340,21 @@ def repeated(task: Task, last: Failure) -> Failure:
     )
 
 
+def with_unfit_nodes(task: Task, last: Failure) -> Failure:
+    """Add the nodes on which the task has failed for a local reason, if there are several."""
+    if len(task.unfit) < 2:
+        return last
+    names = _named_nodes(sorted(node.address for node in task.unfit))
+    message = f"{last.message}\nThe task has failed on every node that could run it: {names}."
+    return Failure(last.kind, message, last.exception, last.output, last.call)
+
+
+def _named_nodes(addresses: Sequence[Address]) -> str:
+    names = ", ".join(map(str, addresses[:NAMED_MAX]))
+    more = len(addresses) - NAMED_MAX
+    return f"{names} and {more} more nodes" if more > 0 else names
+
+
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
     """More input records or keys were left out than the job allows."""
     told = f"{excess} left out (on_bad_record). The first ones:{_listed(skipped)}"
@@ -356,9 +408,7 @@ def all_refuse(seconds: float, last_refusal: tuple[Member, str] | None) -> Failu
 
 def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
     """For ``seconds``, none of the nodes that see the file at ``path`` has been in the ring."""
-    names = ", ".join(map(str, readers[:NAMED_MAX]))
-    if len(readers) > NAMED_MAX:
-        names += f" and {len(readers) - NAMED_MAX} more nodes"
+    names = _named_nodes(readers)
     return Failure(
         InputMissingError.__name__,
         f"{path} can be read only on {names}, and none of these nodes has been in the ring for "

@@ -37,7 +37,8 @@ The rules:
 5.  **Whose fault.** An attempt that fails for good fails the job. An attempt that fails through its
     own fault (user code raised, its process died, it ran out of time) is repeated, with care and if
     possible on another node, until that is hopeless or an input record is found guilty
-    (``retries.py``).
+    (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
+    every other node before it fails.
     An attempt that is lost without fault (its node is gone or silent, a map output could not be
     used) is also repeated, up to ``losses_max``. A refused attempt does not count; its node is
     left alone for a while, or until it says that it has room again.
@@ -187,8 +188,8 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger()
-        self.blame = Blame(spec.rules, attempts_max, self.ledger)
         self.nodes = Nodes(spec.readers, zlib.crc32(spec.job_id.encode()), near)
+        self.blame = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
         self.map_queue = Pending()
         self.final_queue = Pending()
         self.commits = Commits()
@@ -404,8 +405,9 @@ class JobScheduler:
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first)
         work = self.ledger.work(task, self._patience_s(task))
         self._flights.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
-        careful = bool(task.endings or task.known_bad)
-        self._effects.append(Start(node.member, id_, work, careful, self.blame.skipping(task)))
+        careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
+        skipping = self.blame.skipping(task, node)
+        self._effects.append(Start(node.member, id_, work, careful, skipping))
 
     # -------------------------------------------------------------- slow input records
 
@@ -539,7 +541,7 @@ class JobScheduler:
             return
         task, outcome = attempt.task, event.outcome
         self._served(attempt.node)
-        rest = outcome.rest if isinstance(outcome, MapOutput) else None
+        rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
         if rest is not None and not self._part(attempt, rest):
             return
         self._drop(attempt, kind="failed" if isinstance(outcome, Failed) else task.phase)

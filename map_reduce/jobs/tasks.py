@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, ClassVar, TypeVar
 import msgspec
 
 from map_reduce.errors import ProtocolError, Refused
+from map_reduce.jobs.evidence import NO_EVIDENCE, Evidence
 from map_reduce.messages import (
     PAST_LINES_MAX,
     AttemptId,
@@ -562,10 +563,18 @@ class Task(msgspec.Struct, eq=False):
     known_bad: tuple[Suspect, ...] = ()  # they ended attempts and are now left out
     losses: int = 0  # attempts and outputs lost without the task's fault
     avoid: frozenset[Member] = frozenset()  # nodes that get it only if there is no other
+    unfit: frozenset[Member] = frozenset()  # those of them on which it failed for a local reason
+    last_crash: Suspect | None = None  # the furthest record at which one of these crashed
+    evidence: Evidence = NO_EVIDENCE
     readers_only: bool = False  # only nodes that see the job's input files can run it
 
     def step(self, step: TaskStep) -> None:
         self.state = after(self.transitions, self.state, step)
+
+    @property
+    def own_endings(self) -> tuple[Ending, ...]:
+        """Its endings without those from the task that it was divided from."""
+        return tuple(one for one in self.endings if one.attempt.first == self.place[1])
 
     @property
     def place(self) -> tuple[int, int]:
@@ -614,7 +623,7 @@ class MapTask(Task, eq=False, kw_only=True):
     def parted(self, at: int, kept_bytes: int) -> MapTask:
         """Keep the input records before ``at``, of ``kept_bytes``. Returns a task for the others.
 
-        Both keep what failed attempts have shown.
+        Both keep what failed attempts have shown, but these count only against this task.
         """
         kept_bytes = max(0, min(kept_bytes, self.size_bytes))
         rest = MapTask(
@@ -627,6 +636,8 @@ class MapTask(Task, eq=False, kw_only=True):
             endings=self.endings,
             known_bad=self.known_bad,
             avoid=self.avoid,
+            unfit=self.unfit,
+            evidence=self.evidence,
             readers_only=self.readers_only,
         )
         self.last, self.following, self.size_bytes = at, rest, kept_bytes

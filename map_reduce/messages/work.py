@@ -271,6 +271,10 @@ BAD_RECORDS_KEPT_MAX = 100
 """Records left out that an attempt or a job keeps for inspection; all are counted."""
 
 
+DOUBTFUL_MAX = 200_000
+"""Most doubtful records of a task: their identifiers must fit into a message."""
+
+
 class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     """A record, or a key of a reduce, that was left out. Long texts are cut.
 
@@ -304,11 +308,15 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     """For an attempt of a job in which bad records can be left out.
 
     ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
-    earlier attempts; they are left out without a try.
+    earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
+    out if they fail again (``jobs/evidence.py``). ``has_other_nodes``: whether other nodes could
+    run the task.
     """
 
     left: int = -1
     known: tuple[Suspect, ...] = ()
+    confirmed: tuple[int, ...] = ()
+    has_other_nodes: bool = False
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
@@ -383,7 +391,8 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     place: int
     at_s: float  # since 1970, when the node read it
     text: str
-    is_output: bool  # by sys.stdout
+    is_output: bool  # on standard output
+    raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
 
 
 # ----------------------------------------------------------------------
@@ -611,12 +620,18 @@ class Sampled(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
-    ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed."""
+    ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
+    ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
+    must confirm (``jobs/evidence.py``). ``rest``: the records that were given back, and so not
+    checked for such errors."""
 
     failure: Failure
     retry: bool
     lost_sources: tuple[Source, ...] = ()
     suspect: Suspect | None = None
+    is_local: bool = False
+    doubtful: tuple[int, ...] = ()
+    rest: Rest | None = None
 
 
 Outcome = MapOutput | ReduceOutput | Checked | Sampled | Failed

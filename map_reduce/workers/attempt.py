@@ -24,8 +24,8 @@ These are left out: a record whose map raises or returns something other than pa
 are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
 file, or the rest of one, that cannot be read; a key whose reduce raises or returns something that
 does not pickle; and records and keys that have ended earlier attempts with their processes, which
-are not even read (``Skipping.known``). Errors that may pass, such as a lost connection, leave out
-nothing: the attempt fails and is tried again.
+are not even read (``Skipping.known``). A fault of the node, such as a missing package, leaves out
+nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
 
 If a combiner raises for some values, nothing is left out: reduce gets the values as they are.
 """
@@ -49,7 +49,7 @@ from map_reduce.errors import (
     BadPairError,
     BadRecordsError,
     ClusterError,
-    CounterError,
+    InputChangedError,
     InputError,
     MapError,
     MapReduceError,
@@ -95,6 +95,8 @@ from map_reduce.workers.calling import (
     note_record,
     position_of,
 )
+from map_reduce.workers.doubts import Doubts, UnconfirmedRecords
+from map_reduce.workers.faults import Fault
 from map_reduce.workers.functions import LoadedFunctions, prepare
 from map_reduce.workers.keys import Groups, KeyFault, are_plain, fault_of, form_of
 from map_reduce.workers.memory import Gauge, MemoryGauge, bound_of
@@ -107,7 +109,6 @@ from map_reduce.workers.reading import (
     Unread,
     batches_of,
     lumps_of,
-    may_pass,
     name_of,
     origin_of,
     remembering,
@@ -143,6 +144,8 @@ from map_reduce.workers.shortcuts import (
 from map_reduce.workers.spilling import HeldPairs, Runs, Spiller, decoded_whole
 from map_reduce.workers.telling import (
     Stopped,
+    classify_own,
+    failed_with,
     failure_of,
     let_go,
     memory_advice,
@@ -165,6 +168,7 @@ class Guard:
 
     def __init__(self, skipping: Skipping, counted: dict[str, int], *, pickling: bool) -> None:
         self.pickling = pickling
+        self.doubts = Doubts(skipping)
         self._left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._counted = counted
@@ -195,6 +199,19 @@ class Guard:
                 "too many records and keys failed: there are more than on_bad_record allows. "
                 f"Those of this task:{named}",
             )
+
+    def failed(self, phase: str, record: int | str, stopped: Stopped) -> None:
+        """Leave out a record or key that has failed, or raise the error if that would not help."""
+        if stopped.is_out_of_memory or stopped.is_about_the_job:
+            raise stopped
+        if self.doubts.is_bad((phase, record), stopped.fault, stopped):
+            self.leave_out(phase, stopped.bad_record())
+
+    def is_bad_file(self, path: str, error: InputError) -> bool:
+        """Whether a file that cannot be read here counts as a bad record."""
+        is_stale = isinstance(error, InputChangedError)  # perhaps only this node's copy
+        fault = Fault.RESOURCE if is_stale else classify_own(error)
+        return self.doubts.is_bad(("file", path), fault, error)
 
     def counts(self) -> dict[str, int]:
         """A copy of the counters, for :meth:`uncount`."""
@@ -271,12 +288,11 @@ class GuardedMapSide(MapSide):
             for pair in pairs:
                 self._check(pair)
             lists = self._lists_of([pair[0] for pair in pairs])
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001  the guard raises it or notes it
             stopped = error if isinstance(error, Stopped) else self._stopped(error, pair)
-            if stopped.may_pass or stopped.is_about_the_job:
-                raise stopped from error
             guard.uncount(counted)
-            guard.leave_out("map", stopped.bad_record())
+            # Positions shift on a node that cannot read an earlier file of the split.
+            guard.failed("map", self._name() if self._batch.path else position, stopped)
             return 0
         finally:
             if self._note is not None:
@@ -323,7 +339,7 @@ class GuardedMapSide(MapSide):
                 combined = combine(key, values[:])
             except BaseException as error:
                 stopped = combine_stopped(key, error)
-                if stopped.may_pass or isinstance(error, CounterError):
+                if stopped.is_out_of_memory or stopped.is_about_the_job:
                     raise stopped from error
             else:
                 values[:] = [combined]
@@ -367,13 +383,11 @@ class GuardedReduceSide(ReduceSide):
             if guard.pickling and type(result) not in SCALARS and (why := pickles(result)):
                 kind = type(result).__name__
                 raise self._stop(keys, at, f"the result, a {kind}, cannot be pickled: {why}")
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001  the guard raises it or notes it
             stopped = error if isinstance(error, Stopped) else None
             stopped = stopped or self._stop(keys, at, original=error, lists=lists)
-            if stopped.may_pass or stopped.is_about_the_job:
-                raise stopped from error
             guard.uncount(counted)
-            guard.leave_out("reduce", stopped.bad_record())
+            guard.failed("reduce", position_of(key), stopped)
         else:
             self.results.keys.append(key)
             self.results.values.append(result)
@@ -443,13 +457,15 @@ def run_attempt(
         if tight:
             let_go(stopped)
         failed = stopped.failed(attempt, node, advice if tight else "")
+    except UnconfirmedRecords as doubts:
+        failed = doubts.failed(attempt, node, tracker.extent.rest)
     except UselessSources as useless:
         assert isinstance(order.work, ReduceWork)
         sources = order.work.sources
         lost = tuple(sources[number] for number in useless.numbers)
         failed = Failed(failure_of(useless.error, attempt, node), retry=True, lost_sources=lost)
     except MapReduceError as error:
-        failed = Failed(failure_of(error, attempt, node), retry=may_pass(error))
+        failed = failed_with(error, attempt, node)
     except MemoryError as error:
         let_go(error)
         kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
@@ -457,7 +473,7 @@ def run_attempt(
         failed = Stopped(kind, "", what, error).failed(attempt, node, advice)
     except OSError as error:
         text = f"cannot read or write a file of the task: {error}\n  {on(node, attempt)}"
-        failed = Failed(Failure(ClusterError.__name__, text), retry=True)
+        failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
     output.unlink(missing_ok=True)
     return failed, None
 
@@ -492,7 +508,6 @@ class _Attempt:
         self._gauge = gauge
         self._skipping = order.skipping
         self._careful = order.careful
-        self._may_retry = not order.careful
         self._guard: Guard | None = None
         self._work = order.work
         self._local = local
@@ -519,17 +534,17 @@ class _Attempt:
                 return self._run()
             except Stopped as stopped:
                 about_the_job = stopped.is_about_the_job and not isinstance(stopped, Unsortable)
-                if stopped.may_pass or about_the_job:
+                if stopped.is_out_of_memory or about_the_job:
                     raise
                 # If two keys have no order, one may be from a bad record.
                 pickling = stopped.unpicklable
             except InputError as error:
-                if self._may_retry and may_pass(error):
+                if classify_own(error) is Fault.NODE:
                     raise  # otherwise everything readable is mapped
         try:
             return self._run_guarded(Guard(skipping, self._counted, pickling=pickling))
         except Stopped as stopped:
-            if pickling or not stopped.unpicklable:
+            if pickling or not stopped.unpicklable or stopped.is_about_the_job:
                 raise
         return self._run_guarded(Guard(skipping, self._counted, pickling=True))
 
@@ -539,7 +554,9 @@ class _Attempt:
         self._tracker.begins_anew()
         self._output.unlink(missing_ok=True)  # from the failed run
         self._guard = guard
-        return self._run()
+        made = self._run()
+        guard.doubts.check()
+        return made
 
     def _run(self) -> tuple[Outcome, Path | None]:
         try:
@@ -609,8 +626,8 @@ class _Attempt:
     ) -> tuple[MapSide, Iterator[tuple[int, bytes]]]:
         """Map the split. Returns its segments, which are made on demand."""
         if self._guard is not None:
-            bad = {"keep_bad": True, "may_retry": self._may_retry}
-            batches = batches_of(work.split, self._local.split, **bad)
+            is_bad = self._guard.is_bad_file
+            batches = batches_of(work.split, self._local.split, keep_bad=True, is_bad=is_bad)
             given = work.split, batches, self._functions, self._tracker, self._note
             guarded = GuardedMapSide(*given, spiller, self._guard)
             groups = guarded.run()

@@ -29,8 +29,8 @@ from map_reduce.tuples import NamedTuple
 # - **Environment**: a worker process has that of its node, except variables that look like secrets
 #   (see ``map_reduce/environment.py``). The setting ``worker_variables`` names those that the
 #   functions need anyway.
-# - **Descriptors**: standard input is empty. Besides output and errors, the process has only its
-#   connection to the node and its lifeline, whatever files its node has open.
+# - **Descriptors**: standard input is empty. Besides output and errors (twice), the process has
+#   only its connection to the node and its lifeline, whatever files its node has open.
 # - **Limits** of the kernel, which user code cannot raise: the number of open files, the length of
 #   written files, and no core dumps (they would contain the functions' data). The pool enforces
 #   time limits and kills processes that exceed them.
@@ -135,7 +135,7 @@ class WorkerUser(NamedTuple):
             folder.chmod(0o2750)
 
     def give(self, folder: Path) -> None:
-        """Give the folder of a process to this user."""
+        """Give the folder of a process, or a file in it, to this user."""
         os.chown(folder, self.uid, self.gid)
 
     def take_back(self, path: Path) -> None:

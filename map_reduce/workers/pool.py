@@ -50,7 +50,6 @@ from map_reduce.machine import memory_of
 from map_reduce.messages.work import Failed, Outcome, Rest, Running, WrittenLine
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.port import (
-    EVERYTHING,
     REPORT_INTERVAL_S,
     Assignment,
     Ended,
@@ -66,6 +65,7 @@ from map_reduce.workers.port import (
     note_in,
     output_in,
 )
+from map_reduce.workers.printing import EVERYTHING
 from map_reduce.workers.reserve import IMPORT_WAIT_S, Births, Child, Reserve
 
 if TYPE_CHECKING:
@@ -489,6 +489,8 @@ class Slot:
                 continue
             self._recall(is_long=time.monotonic() - began_s >= LONG_S)
             if self._is_unwanted(task):
+                child.kill()
+                self._read_output(task, EVERYTHING, last=True)
                 self._end_child()
                 return None, None
             if child.closed:
@@ -499,6 +501,7 @@ class Slot:
             if time.monotonic() >= deadline_s:
                 place = _place(task, folder)
                 now_s = time.monotonic()
+                child.kill()  # or reading might never catch up with its output
                 self._read_output(task, EVERYTHING, last=True)
                 self._end_child()
                 return telling.timed_out(task.order, self._launch.node, place, now_s), None

@@ -4,13 +4,7 @@ Like the modules of ``messages``, this has no ``from __future__ import annotatio
 ``messages/base.py``.
 """
 
-import contextlib
 import functools
-import io
-import os
-import re
-import sys
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -29,7 +23,6 @@ from map_reduce.messages.work import (
     Running,
     SampleWork,
     StartAttempt,
-    WholeWork,
     WrittenLine,
 )
 from map_reduce.tuples import NamedTuple
@@ -171,7 +164,7 @@ def matches(attempt: AttemptId, job_id: str, *further: str | int) -> bool:
 
 
 # ----------------------------------------------------------------------
-# Defines what passes between the daemon and a worker process: messages, and printed lines.
+# Messages between the daemon and a worker process. For printed lines see ``printing.py``.
 #
 # A frame is a length (4 bytes, big-endian) and a msgpack array whose first element names its
 # type. Both ends decode strictly. The daemon unpickles nothing: functions, data and exceptions
@@ -362,178 +355,3 @@ def _from_bytes(kind: type, data: Any) -> Any:
     if kind is Path and type(data) is bytes:
         return _path(data)
     raise TypeError(f"{type(data).__name__} for {kind.__name__}")
-
-
-# ----------------------------------------------------------------------
-# Passes what user code prints, to standard output and error, on to the node.
-#
-# Both go to one file, which the node creates and its worker process inherits. So all output is
-# kept however the process ends, the output of libraries and child processes is included, and no
-# writer waits for a reader. When an attempt ends, the process reports the length of the file, so
-# the node knows which lines are the attempt's. Marks in the file show the rest::
-#
-#     SAYS … SAID        written by sys.stdout; all else counts as errors
-#     LOADS … LOADED     written while the functions of the job are loaded
-#     AGAIN              the attempt starts over, and may print the same again
-
-
-SAYS, SAID, LOADS, LOADED, AGAIN = b"\x0e", b"\x0f", b"\x1c", b"\x1d", b"\x1e"
-
-EVERYTHING = 1 << 62
-"""All of the file."""
-
-# ------------------------------------------------------------------ in the worker process
-
-
-class _MarkedFile(io.FileIO):
-    """The file for ``sys.stdout``, with marks around each write."""
-
-    def write(self, data: Any, /) -> int:
-        written = super().write(b"%b%b%b" % (SAYS, data, SAID))
-        return max(0, min(len(data), (written or 0) - 1))
-
-
-def mark_output() -> None:
-    """Make ``sys.stdout`` mark its output, and write each line when it is complete."""
-    file = _MarkedFile(1, "w", closefd=False)
-    file.name = "<stdout>"
-    stdout: Any = io.TextIOWrapper(
-        io.BufferedWriter(file), "utf-8", "backslashreplace", line_buffering=True
-    )
-    stdout.mode = "w"
-    sys.stdout = sys.__stdout__ = stdout  # type: ignore[misc]
-    if isinstance(sys.stderr, io.TextIOWrapper):
-        sys.stderr.reconfigure(encoding="utf-8", line_buffering=True)
-
-
-def mark(what: bytes) -> None:
-    """Write a mark after the output so far."""
-    with contextlib.suppress(AttributeError, OSError, ValueError):  # closed by user code
-        sys.stdout.flush()
-        os.write(2, what)
-
-
-def written_bytes() -> int:
-    """The length of the file now."""
-    try:
-        return os.lseek(2, 0, os.SEEK_CUR)
-    except OSError:  # closed by user code
-        return EVERYTHING
-
-
-# ------------------------------------------------------------------ in the node
-
-CHUNK_BYTES = 1 << 20
-LINE_BYTES_MAX = 16 << 20
-"""A longer line is split into several."""
-
-FREED_BYTES = 64 << 20
-"""After this much was read, its space on the disk is freed."""
-
-_PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # of Linux's fallocate
-
-_MARKS = re.compile(rb"([\x0e\x0f\x1c-\x1e])")
-
-
-class OutputReader:
-    """Reads one process's output line by line. Used by one thread at a time.
-
-    Args:
-        file: the file's descriptor; its owner closes it.
-    """
-
-    def __init__(self, file: int) -> None:
-        self._file = file
-        self._upto = 0
-        self._freed = 0
-        self._is_output = False
-        self._loading = False
-        self._begun = {False: b"", True: b""}  # incomplete lines: errors, and output
-        self._place = 0
-
-    @property
-    def is_long(self) -> bool:
-        """Whether to replace the process, so that its large file is deleted."""
-        return self._upto > FREED_BYTES
-
-    def skip(self) -> None:
-        """Skip the present output, which belongs to no attempt."""
-        self._upto = os.fstat(self._file).st_size
-
-    def lines(self, order: StartAttempt, upto: int, *, last: bool) -> Iterator[list[WrittenLine]]:
-        """Yield the attempt's lines up to this length, some at a time. ``last``: also an incomplete
-        last line."""
-        if upto > self._upto:
-            upto = min(upto, os.fstat(self._file).st_size)
-        while self._upto < upto:
-            data = os.pread(self._file, min(CHUNK_BYTES, upto - self._upto), self._upto)
-            if not data:
-                break
-            self._upto += len(data)
-            if found := [*self._taken(data, order)]:
-                yield found
-        if last:
-            if found := [*self._complete(order)]:
-                yield found
-            self._place = 0
-        if self._upto - self._freed > FREED_BYTES:
-            _free(self._file, self._upto)
-            self._freed = self._upto
-
-    def _taken(self, data: bytes, order: StartAttempt) -> Iterator[WrittenLine]:
-        pieces = _MARKS.split(data)
-        for text, what in zip(pieces[::2], [*pieces[1::2], b""], strict=True):
-            if text:
-                yield from self._lines_of(text, order)
-            if what in (SAYS, SAID):
-                self._is_output = what == SAYS
-            elif what:
-                yield from self._complete(order)
-                self._place = 0
-                self._loading = what == LOADS
-
-    def _lines_of(self, text: bytes, order: StartAttempt) -> Iterator[WrittenLine]:
-        *lines, rest = (self._begun[self._is_output] + text).split(b"\n")
-        if len(rest) > LINE_BYTES_MAX:
-            lines.append(rest)
-            rest = b""
-        self._begun[self._is_output] = _shown(rest) if b"\r" in rest else rest
-        for line in lines:
-            yield self._line(line, order, self._is_output)
-
-    def _complete(self, order: StartAttempt) -> Iterator[WrittenLine]:
-        """Yield incomplete lines, which will never be completed."""
-        for is_output, rest in self._begun.items():
-            if rest:
-                self._begun[is_output] = b""
-                yield self._line(rest, order, is_output)
-
-    def _line(self, line: bytes, order: StartAttempt, is_output: bool) -> WrittenLine:
-        place, self._place = self._place, self._place + 1
-        attempt = order.attempt
-        phase = "whole" if isinstance(order.work, WholeWork) else attempt.phase
-        return WrittenLine(
-            phase="load" if self._loading else phase,
-            task=0 if self._loading else attempt.task,
-            first=0 if self._loading else attempt.first,
-            number=attempt.number,
-            place=place,
-            at_s=time.time(),
-            text=_shown(line).decode("utf-8", "replace"),
-            is_output=is_output,
-        )
-
-
-def _free(file: int, upto: int) -> None:
-    """Free the disk space of the file's beginning. Its length and all positions stay the same. If
-    the system cannot do this, the space is freed when the process is replaced."""
-    import ctypes  # late: worker processes do not need it
-
-    with contextlib.suppress(AttributeError, OSError):
-        fallocate = ctypes.CDLL(None).fallocate
-        fallocate(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(upto))
-
-
-def _shown(line: bytes) -> bytes:
-    """The part of a line that a terminal finally shows: progress bars overwrite themselves."""
-    return line.rstrip(b"\r").rpartition(b"\r")[2]

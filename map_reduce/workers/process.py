@@ -43,6 +43,7 @@ from map_reduce.messages.work import (
     MapOutput,
     Outcome,
     ReduceOutput,
+    Rest,
     Sampled,
     StartAttempt,
     WholeWork,
@@ -61,9 +62,6 @@ from map_reduce.workers.memory import (
     oom_score_of_workers,
 )
 from map_reduce.workers.port import (
-    AGAIN,
-    LOADED,
-    LOADS,
     REPORT_INTERVAL_S,
     Ended,
     FromWorker,
@@ -77,13 +75,11 @@ from map_reduce.workers.port import (
     Run,
     ToWorker,
     framed,
-    mark,
-    mark_output,
     note_in,
     output_in,
     worker_side,
-    written_bytes,
 )
+from map_reduce.workers.printing import AGAIN, LOADED, LOADS, OutputMarker
 from map_reduce.workers.reading import LOOK_AFTER_S
 from map_reduce.workers.sockets import Socket
 from map_reduce.workers.telling import Note, Noted, escaped, sendable
@@ -152,14 +148,16 @@ class WorkerProcess:
         self._watch = Watch(0.0)
         self._bound = MemoryBound(0)
         self._main = threading.get_ident()
+        self._output = OutputMarker()
+        self._stdout_bytes_at_load = 0
 
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._keep_watch, ())
-        leftovers = Leftovers()
         self._connection.send(Ready())
         first: list[Run] = []
+        leftovers: Leftovers | None = None
         try:
             first = self._inbox.get(timeout=REHEARSE_AFTER_S)
         except Empty:
@@ -169,6 +167,9 @@ class WorkerProcess:
             run, first = _taken(first or self._inbox.get()), []
             if run is None:
                 continue
+            if leftovers is None:
+                self._output.open_stdout(run.folder)
+                leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
             self._tracker, self._watch = Tracker(), Watch(time.monotonic(), profile)
@@ -185,7 +186,7 @@ class WorkerProcess:
         """Run an attempt. Returns why this process must not be used again, or ""."""
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
-        tracker.begins_anew = partial(mark, AGAIN)
+        tracker.begins_anew = partial(self._output.mark, AGAIN)
         note: Note | None = None
         small = bytearray()
         mb_max = lower_of(run.order.memory_mb_max, self._limits.memory_mb_max)
@@ -201,12 +202,13 @@ class WorkerProcess:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
                         compiled.use_huge_pages(True)
-                    mark(LOADS)
+                    self._output.mark(LOADS)
                     known = len(sys.modules)
                     try:
                         self._functions = start_job(order, run.local.functions)
                     finally:
-                        mark(LOADED)
+                        self._output.mark(LOADED)
+                        self._stdout_bytes_at_load = self._output.stdout_bytes
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
                         self._connection.send(Imported(*arrival.imported(known)))
                 gauge = MemoryGauge(bound)
@@ -223,13 +225,14 @@ class WorkerProcess:
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         recycle = _flush() or leftovers.in_the_way() or self._mistrusted(outcome)
+        written = self._output.position()
         try:
             made = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
-            ended = Ended(run.number, outcome, path is not None, recycle, made, written_bytes())
+            ended = Ended(run.number, outcome, path is not None, recycle, made, written)
             self._connection.send(ended)
         except ProtocolError as error:
             failed = escaped(error, run.order.attempt, self._node)
-            self._connection.send(Ended(run.number, failed, False, recycle, None, written_bytes()))
+            self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
     def _mistrusted(self, outcome: Outcome) -> str:
@@ -271,7 +274,8 @@ class WorkerProcess:
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
                 self._watch.look(frame_of(self._main), now_s)
-                if (rest := tracker.extent.give_back(now_s) or tracker.share(now_s)) is not None:
+                rest = tracker.extent.give_back(now_s) or self._share(tracker, now_s)
+                if rest is not None:
                     self._connection.send(GaveBack(run.number, rest))
             if events:
                 report_s = now_s
@@ -281,7 +285,13 @@ class WorkerProcess:
                     self._hear(message)
             elif run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
-                self._connection.send(_report(run, tracker))
+                self._connection.send(_report(run, tracker, self._output.position()))
+
+    def _share(self, tracker: Tracker, now_s: float) -> Rest | None:
+        """Ask for the reduce to start over with more tasks, unless the job prints to standard
+        output. Its lines can be results, and other tasks would print them a second time."""
+        prints = self._output.stdout_bytes > self._stdout_bytes_at_load
+        return None if prints else tracker.share(now_s)
 
     def _hear(self, message: ToWorker) -> None:
         if isinstance(message, Recall):
@@ -302,12 +312,12 @@ def _taken(waiting: list[Run]) -> Run | None:
         return None
 
 
-def _report(run: Run, tracker: Tracker) -> Report:
+def _report(run: Run, tracker: Tracker, written: int) -> Report:
     try:
         current = sendable(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
         current = ""
-    return Report(run.number, tracker.records, tracker.bytes_in, current, written_bytes())
+    return Report(run.number, tracker.records, tracker.bytes_in, current, written)
 
 
 def _writing(note: Note) -> Callable[[str, int, str, str], None]:
@@ -508,7 +518,6 @@ def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
     worker = WorkerProcess(NodeConnection(sock), orders.node, orders.limits)
-    mark_output()
     gc.freeze()  # imported modules stay for good, and are shared with other workers
     gc.enable()
     os.nice(orders.niceness)  # only now: a job may be waiting until the process is ready

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from map_reduce.counters import Origin, PerTask
-from map_reduce.errors import InputError, InputUnreadableError, MapReduceError
+from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.inputs import files
 from map_reduce.inputs.files import files_of, lines_before, texts_of
 from map_reduce.inputs.frames import RowsWithBadRecords
@@ -68,22 +68,30 @@ class Unread(NamedTuple):
     reason: str
 
 
+IsBad = Callable[[str, InputError], bool]
+"""Whether a file that cannot be read counts as a bad record. Can raise the error instead."""
+
+
 def batches_of(
-    split: Split, block: Path | None, *, keep_bad: bool = False, may_retry: bool = False
+    split: Split,
+    block: Path | None,
+    *,
+    keep_bad: bool = False,
+    is_bad: IsBad = lambda path, error: True,
 ) -> Iterator[Batch]:
     """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
 
     ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
-    as one :class:`Unread`; with ``may_retry``, raise if another node may be able to read it.
+    as one :class:`Unread`, if ``is_bad`` agrees.
 
     Raises:
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
             names; each message names the file.
     """
     if isinstance(split, FileTexts):
-        return _of_files(files_of(split), 0, keep_bad, may_retry)
+        return _of_files(files_of(split), 0, keep_bad, is_bad)
     if isinstance(split, FileText):
-        return _of_files((split,), split.first_line, keep_bad, may_retry)
+        return _of_files((split,), split.first_line, keep_bad, is_bad)
     if isinstance(split, BlockText):
         return _of_block(split, _given(block), keep_bad)
     if isinstance(split, UnreadFiles):
@@ -282,7 +290,7 @@ def _records(
 
 
 def _of_files(
-    splits: Iterable[FileText], position: int, keep_bad: bool, may_retry: bool
+    splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: IsBad
 ) -> Iterator[Batch]:
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
@@ -302,8 +310,10 @@ def _of_files(
                     yield _batch(positions, numbers, records, read, path, split.format)
                     next_line, position = numbers[-1] + 1, positions.stop
             except InputError as error:
-                if not keep_bad or (may_retry and may_pass(error)) or _misleads(split):
+                if not keep_bad or _misleads(split):
                     raise
+                if not is_bad(path, error):
+                    break  # the attempt will fail, and another one will try the file
                 if split.text_start and not begun:
                     break  # it is in an earlier part, which reports it
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
@@ -357,12 +367,6 @@ def _unread(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
         if not keep_bad:
             raise InputUnreadableError(file.error)
         yield Batch(range(number, number + 1), range(1), [Unread(file.error)], 0, file.path)
-
-
-def may_pass(error: MapReduceError) -> bool:
-    """Whether another node may be able to read it: the fault is this node's disk or mount."""
-    cause = error.__cause__
-    return isinstance(error, InputError) and isinstance(cause, OSError) and cause.errno is not None
 
 
 # ----------------------------------------------------------------------

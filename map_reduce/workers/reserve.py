@@ -43,6 +43,7 @@ import contextlib
 import functools
 import math
 import os
+import resource
 import select
 import signal
 import sys
@@ -85,7 +86,6 @@ from map_reduce.workers.port import (
     FromWorker,
     Imported,
     JobKey,
-    OutputReader,
     Ready,
     Recall,
     Recalled,
@@ -93,6 +93,7 @@ from map_reduce.workers.port import (
     daemon_side,
     framed,
 )
+from map_reduce.workers.printing import OutputReader, stdout_in
 from map_reduce.workers.sockets import (
     Socket,
     message_pair,
@@ -749,7 +750,9 @@ class Child:
             folder = task.folder(launch.scratch)
             folder.mkdir()
             self._folder = folder
+            self.output.create_stdout(folder)
             if launch.user is not None:
+                launch.user.give(stdout_in(folder))
                 launch.user.give(folder)
         return self._folder
 
@@ -843,6 +846,7 @@ class Child:
         self._births.let_go(process)
         self.socket.close()
         self._written.close()
+        self.output.close()
         if self._folder is not None:
             remove(self._folder)
         if by_itself and status is not None:
@@ -865,6 +869,7 @@ class Child:
         self.socket.close()
         os.close(self._lifeline)
         self._written.close()
+        self.output.close()
         self._process.close()
 
     def first_words(self) -> str:
@@ -879,6 +884,12 @@ class Child:
 OF_JOBS_MAX = 8
 """For each slot, how many processes can wait for more attempts of their jobs. The one that has
 waited longest is ended first."""
+
+OF_JOBS_SMALL_NODE_MAX = 96
+"""A node with few slots keeps up to this many, so that dozens of long jobs can take turns."""
+
+DESCRIPTORS_PER_IDLE_PROCESS = 20
+"""A process needs five of its node's descriptors, and idle ones can use a quarter of them."""
 
 CROWDED_LOOK_S = 0.2
 """How often to check, while processes wait for attempts of their jobs, whether there is enough
@@ -901,6 +912,13 @@ answer by then, and a script may be over. If several slots were at work and none
 is ``REST_S``: their job probably has more for them."""
 
 
+def idle_processes_max(slots: int) -> int:
+    """How many processes can wait for more attempts of their jobs."""
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    affordable = descriptors // DESCRIPTORS_PER_IDLE_PROCESS
+    return max(OF_JOBS_MAX * slots, min(OF_JOBS_SMALL_NODE_MAX, affordable))
+
+
 class Reserve:
     """Processes without an attempt. Call methods with the pool's lock, unless they say otherwise.
 
@@ -916,7 +934,7 @@ class Reserve:
         self._changed = threading.Condition(lock)
         self._arrived = threading.Condition(lock)  # a clean one has come, or will not come
         self._slots = slots
-        self._of_jobs_max = OF_JOBS_MAX * slots
+        self._of_jobs_max = idle_processes_max(slots)
         self._clean: list[Child] = []
         self._of_jobs: list[Child] = []  # sorted: the longest wait first
         self._leaving: list[Child] = []

@@ -36,6 +36,7 @@ from map_reduce.errors import (
     CombineError,
     CounterError,
     FunctionError,
+    InputMissingError,
     JobError,
     MapError,
     MapReduceError,
@@ -51,6 +52,7 @@ from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, Star
 from map_reduce.pickling import HERE, PROTOCOL
 from map_reduce.redaction import redact
 from map_reduce.tuples import NamedTuple
+from map_reduce.workers.faults import Fault, classify
 
 TYPE_CHECKING = False  # as in ``environment.py``
 if TYPE_CHECKING:
@@ -94,19 +96,6 @@ RECORD_CHARACTERS_MAX = 200
 WHERE_CHARACTERS_MAX = 300
 ERROR_CHARACTERS_MAX = 500
 FRAMES_MAX = 12
-PASSING = (OSError, MemoryError)
-"""Errors that user code can raise without a fault of the record: a lost connection, a full disk, no
-memory left. Also if they are the cause of another exception."""
-
-LASTING = (
-    FileNotFoundError,
-    FileExistsError,
-    IsADirectoryError,
-    NotADirectoryError,
-    PermissionError,
-)
-"""Those of :data:`PASSING` that depend on a name, and would happen again."""
-
 CERTAIN = (NameError, SyntaxError, CounterError)
 
 _MESSAGE_CHARACTERS_MAX = 4000
@@ -161,9 +150,9 @@ class Stopped(Exception):
         self.unpicklable = unpicklable
 
     @property
-    def may_pass(self) -> bool:
-        """Whether the cause may be temporary or local, and not the record."""
-        return any(_may_pass(error) for error in _chain(self.original))
+    def fault(self) -> Fault:
+        """What can have caused the error: the record, or the node."""
+        return classify(self.__cause__ if self.original is None else self.original)
 
     @property
     def is_out_of_memory(self) -> bool:
@@ -183,7 +172,7 @@ class Stopped(Exception):
     @property
     def is_about_the_job(self) -> bool:
         """Whether leaving out a record or key would not help."""
-        if isinstance(self.original, CounterError):
+        if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
             return True
         if isinstance(self.original, FunctionError):  # it used a value that could not be sent
             return True
@@ -198,12 +187,14 @@ class Stopped(Exception):
         return BadRecord(sendable(where), sendable(spot.record), sendable(error), call)
 
     def failed(self, attempt: AttemptId, node: str, advice: str = "") -> Failed:
-        suspect = None
+        suspect, fault = None, self.fault
         if self.spot is not None:
-            cause = "" if self.may_pass else type(self.original).__qualname__
-            suspect = Suspect(self.spot.phase, self.spot.position, self.bad_record(), cause)
+            cause = "" if fault.is_temporary else type(self.original).__qualname__
+            position = -1 if fault is Fault.NODE else self.spot.position
+            suspect = Suspect(self.spot.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
-        return Failed(failure, retry=self.may_pass or not self.is_certain, suspect=suspect)
+        retry = fault is not Fault.RECORD or not self.is_certain
+        return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
         """The failure as data, with everything that users need."""
@@ -262,10 +253,6 @@ def _hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]:
             yield f"  {_CALLS[kind]}"
 
 
-def _may_pass(error: BaseException) -> bool:
-    return isinstance(error, PASSING) and not isinstance(error, LASTING)
-
-
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
     """The error, its cause or context, and so on."""
     for _ in range(_CAUSES_MAX + 1):
@@ -298,6 +285,27 @@ def let_go(error: BaseException | None) -> None:
 def failure_of(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
     """Turn one of this library's own errors into data."""
     return Failure(type(error).__name__, sendable(f"{error}\n  {on(node, attempt)}"))
+
+
+def failed_with(error: MapReduceError, attempt: AttemptId, node: str) -> Failed:
+    """The outcome of an attempt that ended with one of this library's own errors."""
+    is_local = classify_own(error).is_local
+    return Failed(failure_of(error, attempt, node), retry=is_local, is_local=is_local)
+
+
+def classify_own(error: MapReduceError) -> Fault:
+    """Classify an error of reading input or of loading functions."""
+    fault, cause = classify(error), error.__cause__
+    if fault is Fault.NODE:
+        return fault
+    if isinstance(cause, OSError) and cause.errno is not None:
+        return Fault.ENVIRONMENT
+    if isinstance(cause, AttributeError):  # in unpickling: another version of a package
+        return Fault.NODE
+    if isinstance(error, InputMissingError) or str(error).startswith("no access to"):
+        return Fault.RESOURCE
+    # An OSError without a number is how decompressors report a damaged file.
+    return fault if fault is Fault.RESOURCE else Fault.RECORD
 
 
 def on(node: str, attempt: AttemptId) -> str:
@@ -470,22 +478,25 @@ def died(order: StartAttempt, node: str, how: str, killed: bool, place: AttemptP
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
     what = f"the worker process ended: {how}"
-    suspect = place.suspect(what, WorkerDiedError.__name__, sure=not killed)
     where = (place.in_words(), on(node, order.attempt))
-    return _failed(WorkerDiedError, what, *where, retry=True, suspect=suspect)
+    if "SIGILL" in how:  # the node's processor lacks an instruction
+        return _failed(WorkerDiedError, what, *where, retry=True, is_local=True)
+    suspect = place.suspect(what, WorkerDiedError.__name__, sure=not killed)
+    is_local = suspect is not None and order.skipping is not None  # before it is left out
+    return _failed(WorkerDiedError, what, *where, retry=True, suspect=suspect, is_local=is_local)
 
 
 def not_started(order: StartAttempt, node: str, tries: int, why: str) -> Failed:
     """No process can be started for the attempt."""
     what = f"no worker process could be started in {tries} tries: {why}"
-    return _failed(JobError, what, on(node, order.attempt), retry=True)
+    return _failed(JobError, what, on(node, order.attempt), retry=True, is_local=True)
 
 
 def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: int = 0) -> Failed:
     """Turn an exception that escaped from an attempt into its outcome."""
     where = on(node, attempt)
     if isinstance(error, MapReduceError):
-        return _failed(type(error), str(error), where)
+        return failed_with(error, attempt, node)
     if not isinstance(error, Exception):
         what = (
             f"user code raised {type(error).__name__}({error}), which is meant to end a program, "
@@ -500,6 +511,8 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
         what = f"RecursionError: {error}: a key, a value or a result is nested too deep"
         return _failed(UserCodeError, what, where)
     told = "".join(traceback.format_exception(type(error), error, error.__traceback__))
+    if classify(error) is Fault.NODE:
+        return _failed(JobError, said(error), where, retry=True, is_local=True)
     return _failed(JobError, "an error in map-reduce itself", where, told, retry=True)
 
 
@@ -509,10 +522,11 @@ def _failed(
     *where: str,
     retry: bool = False,
     suspect: Suspect | None = None,
+    is_local: bool = False,
 ) -> Failed:
     lines = [what, *(f"  {line}" for line in where if line)]
     failure = Failure(kind.__name__, sendable("\n".join(lines)))
-    return Failed(failure, retry=retry, suspect=suspect)
+    return Failed(failure, retry=retry, suspect=suspect, is_local=is_local)
 
 
 # ----------------------------------------------------------------------

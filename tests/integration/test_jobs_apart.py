@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import fcntl
+import os
 import subprocess
 import sys
 from functools import cache
@@ -89,3 +90,15 @@ def test_each_job_equals_its_run_in_a_fresh_process(server, tmp_path, rounds):
 def test_so_it_does_on_a_ring(local_cluster, tmp_path, rounds):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         check(server, rounds, tmp_path / "gate")
+
+
+@pytest.mark.long
+def test_each_of_many_small_jobs_needs_one_process_for_each_slot():
+    with ServerInterface("embedded", slots=2, quiet=True) as server:
+        jobs = [
+            server.startup(range(200), lambda n, item: [(os.getpid(), 1)], lambda pid, ones: 1)
+            for _ in range(100)
+        ]
+        processes = [job.result(120).keys() for job in jobs]
+    assert max(map(len, processes)) <= 2
+    assert len(set().union(*processes)) == sum(map(len, processes))

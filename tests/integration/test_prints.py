@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import io
 import logging
+import os
+import subprocess
+import sys
 import warnings
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from memory_ring import MemoryRing
@@ -32,9 +36,11 @@ def total(word: str, numbers: list[int]) -> int:
     return sum(numbers)
 
 
-def test_a_script_shows_it_as_it_comes_labelled_and_once(
-    capsys: pytest.CaptureFixture[str],
+def test_a_terminal_shows_it_as_it_comes_labelled_and_once(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     with ServerInterface(slots=1, quiet=True) as server:
         assert server.startup(["1"], talking, total).result(WAIT_S) == {"1": 1}
         shown = capsys.readouterr()
@@ -48,6 +54,59 @@ def test_a_script_shows_it_as_it_comes_labelled_and_once(
         assert capsys.readouterr().out == "[task 0] read a word\n"
         assert "[task 0] read a word" in map(str, job.logs())
         assert server.record(job.id).output.splitlines()[0] == "read a word"
+
+
+def test_pipes_and_files_get_exactly_what_was_written(
+    capsysbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    every_byte, long_line = bytes(range(256)), "ü" * 9_000_000
+
+    def write(number: int, item: str) -> list[tuple[str, int]]:
+        print("row\r\n10 %\r20 %\n", flush=True)
+        os.write(1, every_byte)
+        sys.stderr.buffer.write(every_byte)
+        sys.stderr.flush()
+        subprocess.run(["echo", "child"], check=True)
+        print(long_line)
+        print(*range(12_000), sep="\n")
+        print("no line feed", end="")
+        return []
+
+    with ServerInterface(slots=1, quiet=True) as server:
+        server.startup(["a"], write, total).result(WAIT_S)
+    numbers = "".join(f"{number}\n" for number in range(12_000))
+    rest = f"child\n{long_line}\n{numbers}no line feed".encode()
+    shown = capsysbinary.readouterr()
+    is_exact = shown.out == b"row\r\n10 %\r20 %\n\n" + every_byte + rest  # too long for a diff
+    assert is_exact
+    assert shown.err == every_byte
+
+
+def test_results_that_a_slow_reduce_prints_arrive_once(capsys: pytest.CaptureFixture[str]) -> None:
+    def report(key: int, values: list[int]) -> None:
+        print(key)
+        sum(range(400_000))
+
+    with ServerInterface(slots=2, quiet=True) as server:
+        server.startup([80], lambda _, keys: [(key, 1) for key in range(keys)], report).wait(WAIT_S)
+    assert sorted(map(int, capsys.readouterr().out.split())) == [*range(80)]
+
+
+def test_the_command_leaves_printed_lines_in_their_streams(tmp_path: Path) -> None:
+    (tmp_path / "in.txt").write_text("a\n")
+    (tmp_path / "steps.py").write_text(
+        "import sys\n"
+        "def pairs(number, line):\n"
+        "    print('out')\n"
+        "    print('err', file=sys.stderr)\n"
+        "    return [(line, 1)]\n"
+    )
+    command = ["-m", "map_reduce", "run", "in.txt", "--map", "steps.py:pairs", "--reduce", "sum"]
+    done = subprocess.run(
+        [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S
+    )
+    assert done.stdout == "out\na\t1\n", done.stderr
+    assert "err" in done.stderr.splitlines()
 
 
 def test_it_can_be_shown_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:

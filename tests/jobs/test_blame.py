@@ -15,14 +15,18 @@ from scheduling_fakes import (
 )
 
 from map_reduce.jobs.retries import KNOWN_BAD_MAX
+from map_reduce.jobs.tasks import AttemptRefused
 from map_reduce.messages import (
+    AttemptEnded,
     BadRecord,
     Counts,
     Failed,
     Failure,
+    GivenBack,
     MapOutput,
     OutputPart,
     ReduceOutput,
+    Rest,
     Skipping,
     Tally,
     TaskRules,
@@ -130,7 +134,7 @@ def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt
     fail(cluster, killer)
     last = starts_of(cluster)[-1]
     assert last.careful
-    assert last.skipping == Skipping(-1, (killer.suspect,))
+    assert last.skipping == Skipping(-1, (killer.suspect,), has_other_nodes=True)
     cluster.settle()
     cluster.check_result()
     tally = cluster.scheduler.ledger.tally.shown()
@@ -160,7 +164,7 @@ def test_too_many_killers_of_one_task_are_enough():
 def test_a_record_that_may_be_innocent_is_left_out_the_second_time(cause):
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("map", 7, cause))
-    assert starts_of(cluster)[-1].skipping == Skipping()
+    assert starts_of(cluster)[-1].skipping == Skipping(has_other_nodes=True)
     fail(cluster, failed_at("map", 7, cause))
     assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [7]
 
@@ -212,6 +216,108 @@ def test_a_record_that_takes_too_long_is_left_out():
     assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [3]
     cluster.settle()
     cluster.check_result()
+
+
+def test_failures_before_a_division_do_not_count_against_the_rest():
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A,), attempts_max=2)
+    fail(cluster, failed_at("map", 7, "WorkerDiedError"))
+    attempt = cluster.all_starts[-1].attempt
+    cluster.feed(GivenBack(attempt, 1, A, Rest(9, 10, 90, 0.0001, 0.0)))
+    cluster.take_all()
+    rest = cluster.all_starts[-1].attempt
+    assert rest.first == 9
+    cluster.feed(AttemptEnded(rest, 1, A, failed_at("map", 9, "WorkerDiedError")))
+    assert cluster.ending is None
+
+
+# ------------------------------------------------------------------ faults of nodes
+
+MANY = tuple(map(member, range(1, 8)))
+NO_PACKAGE = Failed(Failure("MapError", "no module 'rare'"), retry=True, is_local=True)
+
+
+def doubts(*records, is_local=True):
+    return Failed(Failure("MapError", "no file"), True, is_local=is_local, doubtful=records)
+
+
+def confirmed_in(cluster):
+    return [start.skipping.confirmed for start in starts_of(cluster)]
+
+
+@pytest.mark.parametrize("rules", [None, ANY])
+def test_a_task_reaches_the_only_node_that_can_run_it(rules):
+    cluster = cluster_of(rules=rules, nodes=MANY)
+    for _ in MANY[1:]:
+        fail(cluster, NO_PACKAGE)
+    assert {start.node for start in starts_of(cluster)} == set(MANY)
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_the_job_fails_and_names_the_nodes_if_none_can_run_a_task():
+    cluster = cluster_of(rules=ANY)
+    for _ in range(5):
+        fail(cluster, NO_PACKAGE)
+    lines = failure_of(cluster).message.splitlines()
+    assert lines[0] == "no module 'rare'"
+    assert lines[-1].endswith(f"could run it: {A.address}, {B.address}, {C.address}.")
+
+
+@pytest.mark.parametrize("outcome", [NO_PACKAGE, doubts(1)])
+def test_a_task_waits_for_a_busy_node_that_has_not_tried_it(outcome):
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A, B))
+    cluster.end_one("map", 0, outcome)
+    second = cluster.starts.pop()
+    cluster.feed(AttemptRefused(second.attempt, second.node, busy=True))
+    assert not cluster.starts
+    cluster.tick()
+    assert [start.node for start in cluster.starts] == [second.node]
+
+
+def test_only_records_that_fail_on_every_node_can_be_left_out():
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, doubts(1, 2, 3))
+    fail(cluster, doubts(2, 3, 4))
+    fail(cluster, doubts(1, 3))
+    assert len({start.node for start in starts_of(cluster)[:3]}) == 3
+    assert confirmed_in(cluster) == [(), (), (2, 3), (3,)]
+
+
+def test_a_record_that_crashes_only_one_node_is_not_left_out():
+    cluster = cluster_of(rules=ANY)
+    for position in (8, 8, 2):
+        crash = failed_at("map", position, "WorkerDiedError", sure=True)
+        fail(cluster, msgspec.structs.replace(crash, is_local=True))
+    known = [[one.position for one in start.skipping.known] for start in starts_of(cluster)]
+    assert known == [[], [], [], [8]]
+
+
+def test_two_nodes_confirm_the_answers_of_a_server():
+    cluster = cluster_of(rules=ANY, nodes=MANY)
+    fail(cluster, doubts(5, 6, is_local=False))
+    assert confirmed_in(cluster) == [(), (5, 6)]
+
+
+def test_a_node_without_the_package_does_not_delay_confirmation():
+    cluster = cluster_of(rules=ANY, nodes=(A, B))
+    fail(cluster, doubts(5))
+    fail(cluster, NO_PACKAGE)
+    first, _, last = starts_of(cluster)
+    assert (last.node, last.skipping.confirmed) == (first.node, (5,))
+
+
+def test_the_job_fails_if_each_node_lacks_other_files():
+    cluster = cluster_of(rules=ANY, nodes=(A, B))
+    for _ in range(6):
+        fail(cluster, doubts(starts_of(cluster)[-1].node.address.port))
+    assert failure_of(cluster).message.startswith("no file")
+
+
+def test_records_that_were_given_back_are_not_covered_by_the_evidence():
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A,))
+    fail(cluster, msgspec.structs.replace(doubts(1), rest=Rest(5, 10, 50, 0.0001, 0.0)))
+    again = {start.attempt.first: start.skipping.confirmed for start in starts_of(cluster)[1:]}
+    assert again == {0: (1,), 5: ()}
 
 
 # ------------------------------------------------------------------ limits

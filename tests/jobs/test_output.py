@@ -66,6 +66,13 @@ def test_lines_that_a_repeated_task_prints_again_are_left_out() -> None:
     assert len(unrepeated.of("another", [line(1, "begins later")])) == 1
 
 
+def test_unlabelled_lines_with_other_numbers_are_no_repetitions() -> None:
+    unrepeated = Unrepeated(exact=True)
+    assert unrepeated.of("job", [line(20_000, "total 1")])
+    assert not unrepeated.of("job", [line(20_000, "total 1", 1)])
+    assert unrepeated.of("job", [line(20_000, "total 2", 1)])
+
+
 def test_lines_are_labelled_and_who_stops_reading_is_left_in_peace() -> None:
     to = io.StringIO()
     live = LivePrints(to)

@@ -53,7 +53,7 @@ def test_output_errors_and_child_processes_are_heard_in_order(pool: ProcessWorke
     assert [(line.text, line.is_output) for line in lines] == [
         ("printed \\udcff ä", True),
         ("warned", False),
-        ("a child's", False),
+        ("a child's", True),
         ("bytes", True),
         ("100 %", False),
         ("no end of line", True),
@@ -103,7 +103,7 @@ def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPo
 def test_much_is_heard_whole_and_takes_no_room_for_long(
     pool: ProcessWorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.workers.port.FREED_BYTES", 1 << 20)
+    monkeypatch.setattr("map_reduce.workers.printing.FREED_BYTES", 1 << 20)
 
     def say(index: int, item: Any) -> Any:
         print("x" * 3_000_000)

@@ -419,7 +419,7 @@ def test_input_that_another_node_may_read_is_tried_again(tmp_path: Path) -> None
         (FileNotFoundError(2, "x"), True, "FileNotFoundError"),
         (ConnectionResetError(), True, ""),
         (TimeoutError(), True, ""),
-        (OSError(28, "no space"), True, ""),
+        (OSError(5, "input/output error"), True, ""),
         (MemoryError(), True, ""),
         (NameError("x"), False, "NameError"),
         (SystemExit(3), False, "SystemExit"),

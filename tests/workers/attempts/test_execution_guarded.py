@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -271,8 +272,25 @@ def test_records_with_temporary_errors_are_not_skipped(tmp_path: Path) -> None:
         outcome, _ = attempt(WholeWork(items_split(items)), functions, tmp_path / "o", skipping=ANY)
         assert isinstance(outcome, Failed)
         assert outcome.retry
-        assert outcome.suspect is not None
-        assert (outcome.suspect.position, outcome.suspect.cause) == (1, "")
+        assert len(outcome.doubtful) == 1
+        confirmed = Skipping(confirmed=outcome.doubtful)
+        work = WholeWork(items_split(items))
+        outcome, _ = attempt(work, functions, tmp_path / "o", skipping=confirmed)
+        assert told(outcome).skipped[-1].where == "item 1"
+
+
+def test_a_file_that_another_node_may_have_is_not_skipped_unconfirmed(tmp_path: Path) -> None:
+    path = tmp_path / "gone.txt"
+    path.write_text("a\n")
+    work = WholeWork(file_split(path))
+    path.unlink()
+    functions = LoadedFunctions(lambda number, line: [(line, 1)], listed, None)
+    outcome, _ = attempt(work, functions, tmp_path / "o", skipping=Skipping(has_other_nodes=True))
+    assert isinstance(outcome, Failed)
+    assert outcome.is_local
+    confirmed = Skipping(confirmed=outcome.doubtful, has_other_nodes=True)
+    outcome, _ = attempt(work, functions, tmp_path / "o", skipping=confirmed)
+    assert told(outcome).records_skipped == 1
 
 
 def test_a_combiner_that_raises_leaves_its_values_to_reduce(tmp_path: Path) -> None:
@@ -324,3 +342,16 @@ def test_wrong_counters_are_no_bad_records(tmp_path: Path) -> None:
         outcome, _ = attempt(work, functions, tmp_path / "o", careful=careful, skipping=ANY)
         assert isinstance(outcome, Failed)
         assert not outcome.retry
+
+
+def test_a_file_is_not_skipped_if_its_package_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "lz4", None)
+    path = tmp_path / "a.lz4"
+    path.write_bytes(b"\x04\x22\x4d\x18" + bytes(20))
+    functions = LoadedFunctions(lambda number, line: [], listed, None)
+    outcome, _ = attempt(WholeWork(file_split(path)), functions, tmp_path / "o", skipping=ANY)
+    assert isinstance(outcome, Failed)
+    assert (outcome.is_local, outcome.doubtful) == (True, ())
+    assert "map-reduce[lz4]" in outcome.failure.message

@@ -1,0 +1,141 @@
+"""Repeats an attempt on an engine's other workers if its failure can be the fault of its worker.
+
+The scheduler sees a whole engine as one node, and an engine chooses the worker of each call itself.
+So a *site* stands for all workers with the same machine, user, folder and environment. An attempt
+is sent in growing waves of copies, and sites that have tried it decline. A declining call keeps its
+slot for a moment, so that the engine gives the other copies to other workers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future, InvalidStateError
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.engines import Engine, EngineCall, Returned, host
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.evidence import furthest
+from map_reduce.messages import Failed, MapWork, WholeWork
+from map_reduce.messages.base import msgpack_decoder
+
+WAVES_MAX = 30
+SURVEY_WAVES_MAX = 5
+SURVEY_VALID_S = 60.0
+SURVEY_TIMEOUT_S = 600.0
+
+
+class Sites:
+    """The known sites of an engine. Safe to use from many threads."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._lock = threading.Lock()
+        self._seen_s: dict[str, float] = {}
+        self._surveyed_s = -math.inf
+
+    def note(self, site: str) -> None:
+        """Note that a site has just answered."""
+        self._seen_s[site] = time.monotonic()
+
+    def current(self) -> set[str]:
+        """The sites that have answered lately. Asks the engine's workers from time to time."""
+        with self._lock:
+            if time.monotonic() - self._surveyed_s > SURVEY_VALID_S:
+                self._survey()
+                self._surveyed_s = time.monotonic()
+            since_s = self._surveyed_s - SURVEY_VALID_S
+            return {site for site, seen_s in self._seen_s.copy().items() if seen_s >= since_s}
+
+    def _survey(self) -> None:
+        slots: set[bytes] = set()
+        for _ in range(SURVEY_WAVES_MAX):
+            calls = [EngineCall(host.identify, b"")] * self._engine.slots
+            for future in self._engine.submit(calls):
+                slot = future.result(SURVEY_TIMEOUT_S).told
+                slots.add(slot)
+                self.note(slot.split()[0].decode())
+            if len(slots) >= self._engine.slots:
+                return
+
+
+class Search:
+    """Looks for a site on which a failed attempt succeeds, in a thread of its own.
+
+    Attributes:
+        future: gets what the successful call returned, or else one failure for all sites.
+            Cancelling it ends the search.
+    """
+
+    def __init__(
+        self, engine: Engine, sites: Sites, call: EngineCall, first: host.HostedOutcome
+    ) -> None:
+        self.future: Future[Returned] = Future()
+        self._engine = engine
+        self._sites = sites
+        self._call = call
+        self._first = first
+        self._wave: Sequence[Future[Returned]] = ()
+        self.future.add_done_callback(lambda future: self._cancel_wave())
+        threading.Thread(target=self._run, name="map-reduce-search", daemon=True).start()
+
+    def _cancel_wave(self) -> None:
+        for future in self._wave:
+            future.cancel()
+
+    def _run(self) -> None:
+        with contextlib.suppress(InvalidStateError):  # cancelled: nobody waits for the outcome
+            try:
+                returned = self._search()
+            except BaseException as error:  # noqa: BLE001  an engine can raise anything
+                self.future.set_exception(error)
+            else:
+                self.future.set_result(returned)
+
+    def _search(self) -> Returned:
+        assert isinstance(self._first.outcome, Failed)
+        failures = {self._first.site: self._first.outcome}
+        waves_in_vain = 0
+        while self._sites.current() - failures.keys() and not self.future.cancelled():
+            if waves_in_vain == WAVES_MAX:
+                raise ClusterError(
+                    "some workers never got the task, which failed on the others: "
+                    + self._first.outcome.failure.message
+                )
+            copies = min(self._engine.slots, 2**waves_in_vain)
+            self._wave = self._engine.submit([self._copy(tuple(failures))] * copies)
+            waves_in_vain += 1
+            for returned in [future.result() for future in self._wave]:
+                if not returned.told:
+                    continue  # declined
+                hosted = msgpack_decoder(host.HostedOutcome).decode(returned.told)
+                if not (isinstance(hosted.outcome, Failed) and hosted.outcome.is_local):
+                    return returned
+                failures[hosted.site], waves_in_vain = hosted.outcome, 0
+        outcome = replace(self._first, outcome=_merged([*failures.values()]))
+        return Returned(msgspec.msgpack.encode(outcome), None)
+
+    def _copy(self, tried: tuple[str, ...]) -> EngineCall:
+        """The call for other sites. It gives no records back, so it covers all of the first."""
+        hosted = msgpack_decoder(host.HostedAttempt).decode(self._call.argument)
+        order = hosted.order
+        if isinstance(order.work, MapWork | WholeWork):
+            order = replace(order, work=replace(order.work, patience_s=math.inf))
+        argument = msgspec.msgpack.encode(replace(hosted, order=order, tried=tried))
+        return self._call._replace(argument=argument)
+
+
+def _merged(failures: Sequence[Failed]) -> Failed:
+    """One failure for all sites. Only records that failed on each of them remain doubtful."""
+    with_doubts = [failed for failed in failures if failed.doubtful]
+    if not with_doubts:
+        crashes = {one.suspect: one for one in failures if one.suspect and one.suspect.sure}
+        return crashes[furthest(*crashes)] if crashes else failures[0]
+    first, *others = with_doubts
+    common = set(first.doubtful).intersection(*(failed.doubtful for failed in others))
+    return replace(first, doubtful=tuple(common))

@@ -1,0 +1,58 @@
+"""Decides when a record with a doubtful error counts as bad.
+
+Some errors, such as a missing file or a refused connection, can be caused by the record or by the
+node. An attempt reports all records with such errors (``workers/doubts.py``), and the task is
+repeated in *rounds*. A round has an attempt on every node that can run the task, and at least two
+attempts; two nodes are enough if the errors are answers of a server. Records that failed in every
+attempt of a round are *confirmed*: an attempt leaves them out if they fail again. The last attempt
+of a round can already do so, and usually completes the task.
+
+The evidence is not written to the ledger. Another master collects it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from map_reduce.messages import Suspect
+from map_reduce.messages.identifiers import Member
+from map_reduce.tuples import NamedTuple
+
+
+class Evidence(NamedTuple):
+    """What the attempts at a task have shown about its doubtful records."""
+
+    confirmed: frozenset[int] = frozenset()
+    nodes: tuple[Member, ...] = ()  # of the attempts in this round
+    common: frozenset[int] = frozenset()  # the records that failed in all of them
+    is_local: bool = False  # whether an error in this round can depend on the node
+
+    def after(self, node: Member, doubtful: Collection[int], is_local: bool) -> Evidence:
+        """The evidence with one more failed attempt."""
+        common = self.common.intersection(doubtful) if self.nodes else frozenset(doubtful)
+        return Evidence(self.confirmed, (*self.nodes, node), common, self.is_local or is_local)
+
+    def is_complete(self, able: Collection[Member]) -> bool:
+        """Whether the round is over. ``able``: the nodes that can run the task."""
+        tried = set(self.nodes)
+        is_enough = tried.issuperset(able) or (len(tried) > 1 and not self.is_local)
+        return len(self.nodes) > 1 and is_enough
+
+    def concluded(self) -> Evidence:
+        """The evidence at the start of the next round."""
+        return Evidence(self.confirmed | self.common)
+
+    def confirmed_for(self, node: Member, able: Collection[Member]) -> frozenset[int]:
+        """The records that the next attempt, on this node, leaves out if they fail."""
+        is_last = self._replace(nodes=(*self.nodes, node)).is_complete(able)
+        return self.confirmed | self.common if is_last else self.confirmed
+
+
+NO_EVIDENCE = Evidence()
+
+
+def furthest(*suspects: Suspect) -> Suspect:
+    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
+    are not bad, since a node got past them. Keys have no order, so the first one counts."""
+    keys = [suspect for suspect in suspects if suspect.phase != "map"]
+    return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)

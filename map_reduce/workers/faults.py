@@ -1,0 +1,185 @@
+"""Classifies exceptions by what can have caused them: the record, or the node that ran the task.
+
+A record must not be left out of a result because of the node that it happened to run on. The class
+of an error decides how much evidence is needed before its record counts as bad.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Iterator
+from enum import IntEnum
+from types import ModuleType, TracebackType
+
+from map_reduce.pickling import HERE
+
+
+class Fault(IntEnum):
+    """The possible cause of an error. In a chain of exceptions, the highest value counts."""
+
+    RECORD = 0
+    """The error would be the same everywhere, such as a ValueError."""
+
+    TEMPORARY = 1
+    """An OSError that does not depend on the node, such as a server's answer 404 or 503, or data
+    that is damaged. A second attempt can succeed."""
+
+    RESOURCE = 2
+    """A file, program or setting is missing. Another node can have it."""
+
+    ENVIRONMENT = 3
+    """Any other OSError, or a MemoryError. Another process or another node can succeed."""
+
+    NODE = 4
+    """The node lacks a package, a library, disk space or descriptors. No record is at fault."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the task must be tried on every node before it fails."""
+        return self >= Fault.RESOURCE
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether another attempt on the same node can succeed."""
+        return self in (Fault.TEMPORARY, Fault.ENVIRONMENT)
+
+
+CHAIN_LENGTH_MAX = 100
+
+_NODE_ERRNOS = frozenset(
+    (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOBUFS)
+)
+_NODE_MESSAGES = re.compile(
+    r"cannot open shared object file|undefined symbol|invalid ELF header|wrong ELF class"
+    r"|\.so[.\d]*: (file too short|failed to map|cannot )|version `\w+_[\d.]+' not found|dlopen\("
+    r"|[Cc]annot load library|No space left on device|Disk quota exceeded|Too many open files"
+    r"|database or disk is full|can't start new thread|No usable temporary directory"
+)
+"""For libraries that report these faults without an error number."""
+
+_RESOURCE_ERRORS = (
+    FileNotFoundError,
+    FileExistsError,
+    IsADirectoryError,
+    NotADirectoryError,
+    PermissionError,
+)
+_RESOURCE_CLASSES = re.compile(
+    r"CalledProcessError|ZoneInfoNotFound|OperationalError|Credential|ExecutableNotFound"
+)
+_RESOURCE_MESSAGES = re.compile(
+    r"No such file or directory|Permission denied|unsupported locale|unknown encoding|CUDA"
+)
+_DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
+_ACCESS_DENIED = (401, 403, 407)
+
+
+def classify(error: BaseException | None) -> Fault:
+    """Classify an exception together with its causes and the members of its groups."""
+    fault = Fault.RECORD
+    for one, is_cause in _related(error):
+        found = _classify_one(one)
+        if found is Fault.NODE and not is_cause:
+            found = Fault.RESOURCE  # a fallback failed, perhaps because of the record
+        fault = max(fault, found)
+    return fault
+
+
+def _classify_one(error: BaseException) -> Fault:
+    if isinstance(error, ImportError) or _is_incomplete_module(error):
+        return Fault.NODE
+    # The messages of these classes often quote the record, which can contain any text.
+    message = "" if isinstance(error, ValueError | KeyError) else _message_of(error)
+    if isinstance(error, OSError) and error.errno is not None:
+        message = str(error.strerror)  # without the file's name
+        if error.errno in _NODE_ERRNOS:
+            return Fault.NODE
+    if _is_of_library(error) and _NODE_MESSAGES.search(message):
+        return Fault.NODE
+    if isinstance(error, _RESOURCE_ERRORS):
+        return Fault.RESOURCE
+    if isinstance(error, OSError):
+        status = _http_status(error)
+        is_answer = status is not None and status not in _ACCESS_DENIED
+        is_damaged = type(error).__name__ in _DAMAGED_DATA_CLASSES
+        return Fault.TEMPORARY if is_answer or is_damaged else Fault.ENVIRONMENT
+    if isinstance(error, MemoryError):
+        return Fault.ENVIRONMENT
+    is_missing = (
+        _RESOURCE_CLASSES.search(type(error).__name__)
+        or _RESOURCE_MESSAGES.search(message)
+        or _NODE_MESSAGES.search(message)
+        or _is_missing_variable(error)
+        or (isinstance(error, AttributeError) and isinstance(error.obj, ModuleType))
+    )
+    return Fault.RESOURCE if is_missing else Fault.RECORD
+
+
+def _is_of_library(error: BaseException) -> bool:
+    """Whether libraries use this class to report errors of the operating system."""
+    return isinstance(error, OSError | RuntimeError) or type(error).__name__ == "OperationalError"
+
+
+def _is_incomplete_module(error: BaseException) -> bool:
+    """Whether a name is missing because a module of the script could not be imported here."""
+    return isinstance(error, NameError) and bool(HERE.problems)
+
+
+def _is_missing_variable(error: BaseException) -> bool:
+    """Whether ``os.environ`` raised the error."""
+    last = _innermost(error.__traceback__)
+    is_of_os = last is not None and last.tb_frame.f_globals is vars(os)
+    return isinstance(error, KeyError) and is_of_os
+
+
+def _message_of(error: BaseException) -> str:
+    return " ".join(part for part in error.args if type(part) is str)
+
+
+def _http_status(error: OSError) -> int | None:
+    """The status in an HTTPError of urllib or requests."""
+    attributes = vars(error)
+    status = attributes.get("code") or getattr(attributes.get("response"), "status_code", None)
+    return status if isinstance(status, int) else None
+
+
+def _related(error: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
+    """Yield the error and those that led to it, each with whether it is a cause of the error, and
+    not only one that was being handled."""
+    pending = [] if error is None else [(error, True)]
+    seen: set[int] = set()
+    while pending and len(seen) < CHAIN_LENGTH_MAX:
+        one, is_cause = pending.pop()
+        if id(one) in seen:
+            continue
+        seen.add(id(one))
+        yield one, is_cause
+        if one.__cause__ is not None:
+            pending.append((one.__cause__, is_cause))
+        elif (context := one.__context__) is not None:
+            if not one.__suppress_context__:
+                pending.append((context, is_cause and _replaces(one, context)))
+            elif _classify_one(context) in (Fault.RESOURCE, Fault.NODE):  # raise … from None
+                pending.append((context, is_cause))
+        if any(kind.__name__ == "BaseExceptionGroup" for kind in type(one).__mro__):
+            pending += [(member, is_cause) for member in getattr(one, "exceptions", ())]
+
+
+def _replaces(error: BaseException, handled: BaseException) -> bool:
+    """Whether the ``except`` block that caught ``handled`` raised the error with its own ``raise``
+    statement, or ended the program."""
+    from opcode import opmap  # late: few errors have a context
+
+    last, caught = _innermost(error.__traceback__), handled.__traceback__
+    if isinstance(error, SystemExit) or last is None or caught is None:
+        return True
+    instruction = last.tb_frame.f_code.co_code[last.tb_lasti]
+    return last.tb_frame is caught.tb_frame and instruction == opmap["RAISE_VARARGS"]
+
+
+def _innermost(traceback: TracebackType | None) -> TracebackType | None:
+    while traceback is not None and traceback.tb_next is not None:
+        traceback = traceback.tb_next
+    return traceback

@@ -1,0 +1,146 @@
+"""No record is left out because of the node that it ran on, and bad records still are."""
+
+import multiprocessing
+import os
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from itertools import cycle
+from pathlib import Path
+from urllib.error import HTTPError
+
+import pytest
+
+from map_reduce import Options, ServerInterface, reducers
+from map_reduce.engines import ExecutorEngine
+from map_reduce.errors import InputError, MapReduceError
+from map_reduce.testing import ChaosCluster
+
+WAIT_S = 120
+SKIP = Options(on_bad_record="skip:60%")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface("embedded", slots=2, quiet=True) as server:
+        yield server
+
+
+def rare_import(value):
+    if value == 3:
+        import rare_package  # noqa: F401
+    return value
+
+
+@pytest.mark.parametrize(
+    "functions",
+    [
+        {"map": lambda number, item: [(rare_import(item), 1)]},
+        {"combine": lambda key, values: rare_import(key)},
+        {"reduce": lambda key, values: rare_import(key)},
+        {"sort_values": rare_import},
+    ],
+    ids=lambda functions: next(iter(functions)),
+)
+def test_a_missing_package_fails_the_job(server, functions):
+    plain = {"map": lambda number, item: [(item, item)] * 2, "reduce": lambda key, values: 1}
+    job = server.startup(range(8), **plain | functions, options=SKIP)
+    with pytest.raises(MapReduceError, match=r"(?s)'rare_package'.*on node embedded"):
+        job.result(WAIT_S)
+
+
+def test_a_file_is_not_left_out_because_its_package_is_missing(server, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "lz4", None)
+    (tmp_path / "a.txt").write_text("a\n")
+    reading, writing = os.pipe()  # so that this process has to unpack it
+    os.write(writing, b"\x04\x22\x4d\x18" + bytes(20))
+    os.close(writing)
+    files = [tmp_path / "a.txt", Path(f"/dev/fd/{reading}")]
+    with open(reading), pytest.raises(InputError, match=r"map-reduce\[lz4\]"):
+        server.startup(files, lambda n, line: [], reducers.sum, options=SKIP).result(60)
+
+
+@pytest.mark.parametrize(("records", "work"), [(300, 60_000), (20_000, 0)], ids=["slow", "many"])
+def test_lasting_http_errors_leave_out_exactly_their_records(server, records, work):
+    def fetch(index, number):
+        sum(range(work))
+        if number % 20 == 3:
+            raise HTTPError("/item", 404, "Not Found", None, None)
+        return [(number, 1)]
+
+    options = Options(on_bad_record="skip:10%")
+    job = server.startup(range(records), fetch, reducers.sum, options=options)
+    assert job.result(WAIT_S) == {number: 1 for number in range(records) if number % 20 != 3}
+    assert job.skipped_total == records // 20
+
+
+def equip(folder):
+    """Returns the environment of a node that has the package and the files of 0 … 8."""
+    (folder / "rare_package.py").touch()
+    for number in range(9):
+        (folder / str(number)).write_text(str(number))
+    path = os.pathsep.join([str(folder), *sys.path])
+    return {"PYTHONPATH": path, "FOLDER_OF_NODE": str(folder)}
+
+
+def check_jobs_reach_the_equipped_node(server):
+    def read(index, number):
+        with open(os.path.join(os.environ.get("FOLDER_OF_NODE", "/none"), str(number))) as file:
+            return [("sum", int(file.read()))]
+
+    def needs_package(index, number):
+        import rare_package  # noqa: F401
+
+        return [("sum", number)]
+
+    for options in (SKIP, Options()):
+        for function in (needs_package, read):
+            job = server.startup(range(9), function, reducers.sum, options=options)
+            assert job.result(WAIT_S) == {"sum": 36}
+    job = server.startup(range(10), read, reducers.sum, options=SKIP)
+    assert job.result(WAIT_S) == {"sum": 36}
+    assert [bad.where for bad in job.skipped] == ["item 9"]
+
+
+@pytest.mark.long
+def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
+    with ChaosCluster(3) as cluster:
+        with monkeypatch.context() as patch:
+            for name, value in equip(tmp_path).items():
+                patch.setenv(name, value)
+            cluster.add_all(1)
+        cluster.await_whole()
+        with cluster.server() as server:
+            check_jobs_reach_the_equipped_node(server)
+
+
+class InTurn:
+    """An engine that gives its calls to its workers in turn."""
+
+    def __init__(self, executors):
+        self.slots = len(executors)
+        self._executors = executors
+        self._engines = cycle([ExecutorEngine(executor) for executor in executors])
+
+    def submit(self, calls):
+        return [next(self._engines).submit([call])[0] for call in calls]
+
+    def close(self):
+        for executor in self._executors:
+            executor.shutdown()
+
+
+@pytest.mark.long
+def test_one_of_three_workers_of_an_engine_has_them(tmp_path, monkeypatch):
+    def worker():
+        executor = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+        executor.submit(os.getpid).result(WAIT_S)
+        return executor
+
+    executors = [worker(), worker()]
+    with monkeypatch.context() as patch:
+        for name, value in equip(tmp_path).items():
+            patch.setenv(name, value)
+        patch.syspath_prepend(tmp_path)
+        executors.append(worker())
+    with ServerInterface(InTurn(executors), quiet=True) as server:
+        check_jobs_reach_the_equipped_node(server)

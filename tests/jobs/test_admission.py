@@ -1,0 +1,77 @@
+"""A busy node works for a few new jobs at a time."""
+
+from scheduling_fakes import member
+
+from map_reduce.jobs.admission import SEATED_IDLE_S_MAX, SEATED_WORK_S_MAX, SEATS
+from map_reduce.jobs.attempts import NO_FUNCTIONS, Services
+from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, StartAttempt
+
+ME = member(1)
+
+
+def order(job, task=0):
+    attempt = AttemptId(str(job), "map", task, 0)
+    return StartAttempt(attempt, 1, ME.address, NO_FUNCTIONS, CheckWork(), 1.0, False)
+
+
+class Node:
+    """Every seat has a job with one attempt."""
+
+    def __init__(self, slots=2):
+        self.now_s = 0.0
+        self.services = Services(
+            now_s=lambda: self.now_s,
+            attempts_max=100,
+            give_up_s=30,
+            is_over=lambda job_id: False,
+            holds=lambda name: True,
+            slots=slots,
+        )
+        assert all(map(self.takes, range(SEATS)))
+
+    def takes(self, job, task=0):
+        return self.services.take(order(job, task))[1]
+
+    def end_attempt(self, job, wall_s):
+        attempt = order(job).attempt
+        self.services.ended(self.services.orders[attempt], MapOutput("", (), Counts(wall_s=wall_s)))
+        self.services.reported(attempt, 1)
+
+    def invited(self):
+        return [message.job_id for _, message in self.services.invitations(ME)]
+
+
+def test_the_job_that_has_waited_longest_gets_the_seat_of_one_that_ends():
+    node = Node()
+    assert not node.takes("first")
+    node.now_s += 0.1
+    assert not node.takes("second")
+    assert node.takes(0, task=1)
+    assert node.invited() == []
+    node.services.end_job("0")
+    assert node.invited() == ["first"]
+    assert not node.takes("second")
+    assert node.takes("first")
+
+
+def test_a_long_job_makes_room_and_continues():
+    node = Node()
+    node.end_attempt(0, SEATED_WORK_S_MAX / 2)
+    assert not node.takes("small")
+    node.end_attempt(1, SEATED_WORK_S_MAX)
+    assert node.takes("small")
+    assert node.takes(1, task=1)
+
+
+def test_a_job_that_sends_no_more_work_loses_its_seat():
+    node = Node()
+    node.end_attempt(0, 0.0)
+    node.now_s += 2 * SEATED_IDLE_S_MAX
+    assert node.takes("next")
+    assert not node.takes("another")
+
+
+def test_no_job_waits_while_a_slot_is_free():
+    node = Node(slots=SEATS + 1)
+    assert node.takes("next")
+    assert not node.takes("another")
