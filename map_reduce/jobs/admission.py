@@ -13,13 +13,17 @@ import msgspec
 SEATS = 8
 
 SEATED_WORK_S_MAX = 0.25
-"""A job gives up its seat when its attempts have taken this long in all."""
+"""A job gives up its seat when its attempts have taken this long in all, or are expected to."""
 
 SEATED_IDLE_S_MAX = 1.0
 """It also does so if the node has had no attempt of it for this long."""
 
+SEATED_S_MAX = 10.0
+"""No job keeps its seat for longer, even if its attempts never end."""
+
 
 class _Seat(msgspec.Struct):
+    since_s: float
     active_s: float  # when the node last had an attempt of the job
     work_s: float = 0.0
 
@@ -39,17 +43,17 @@ class Admission:
         for job_id, seat in [*self._seats.items()]:
             if job_id in active:
                 seat.active_s = now_s
-            elif now_s - seat.active_s > SEATED_IDLE_S_MAX:
+            if now_s - seat.active_s > SEATED_IDLE_S_MAX or now_s - seat.since_s > SEATED_S_MAX:
                 del self._seats[job_id]
         return SEATS - len(self._seats)
 
     def admit(self, job_id: str, now_s: float) -> None:
         if job_id not in self._admitted:
             self._admitted.add(job_id)
-            self._seats[job_id] = _Seat(now_s)
+            self._seats[job_id] = _Seat(now_s, now_s)
 
     def add_work(self, job_id: str, work_s: float, now_s: float) -> None:
-        """Note that an attempt of a job has ended after this time."""
+        """Add the time of an ended attempt, or of slow records that an attempt gives back."""
         if (seat := self._seats.get(job_id)) is not None:
             seat.active_s = now_s
             seat.work_s += work_s

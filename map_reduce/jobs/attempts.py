@@ -320,6 +320,8 @@ class Services:
     def gave_back(self, order: StartAttempt, rest: Rest) -> None:
         if self.wants(order):
             self.untold[order.attempt] = rest
+            left_s = rest.record_s * max(1, rest.known - rest.first)
+            self._admission.add_work(order.attempt.job_id, left_s, self._now_s())
             if rest.first:
                 self._ends[order.attempt] = rest.first
 

@@ -2,9 +2,9 @@
 
 from scheduling_fakes import member
 
-from map_reduce.jobs.admission import SEATED_IDLE_S_MAX, SEATED_WORK_S_MAX, SEATS
+from map_reduce.jobs.admission import SEATED_IDLE_S_MAX, SEATED_S_MAX, SEATED_WORK_S_MAX, SEATS
 from map_reduce.jobs.attempts import NO_FUNCTIONS, Services
-from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, StartAttempt
+from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, Rest, StartAttempt
 
 ME = member(1)
 
@@ -61,6 +61,19 @@ def test_a_long_job_makes_room_and_continues():
     node.end_attempt(1, SEATED_WORK_S_MAX)
     assert node.takes("small")
     assert node.takes(1, task=1)
+
+
+def test_a_job_with_slow_records_makes_room_before_its_attempt_ends():
+    node = Node()
+    running = node.services.orders[order(0).attempt]
+    node.services.gave_back(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
+    assert node.takes("small")
+
+
+def test_attempts_that_never_end_do_not_keep_their_seats():
+    node = Node()
+    node.now_s += 2 * SEATED_S_MAX
+    assert node.takes("small")
 
 
 def test_a_job_that_sends_no_more_work_loses_its_seat():
