@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from map_reduce.messages import Suspect
 from map_reduce.messages.identifiers import Member
 from map_reduce.tuples import NamedTuple
 
@@ -49,10 +48,3 @@ class Evidence(NamedTuple):
 
 
 NO_EVIDENCE = Evidence()
-
-
-def furthest(*suspects: Suspect) -> Suspect:
-    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
-    are not bad, since a node got past them. Keys have no order, so the first one counts."""
-    keys = [suspect for suspect in suspects if suspect.phase != "map"]
-    return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)

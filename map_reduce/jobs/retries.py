@@ -58,7 +58,6 @@ from map_reduce.errors import (
     Refused,
     TaskTimeoutError,
 )
-from map_reduce.jobs.evidence import furthest
 from map_reduce.jobs.ledger import Commits, Ledger, ProgressCount
 from map_reduce.jobs.nodes import Nodes, NodeState
 from map_reduce.jobs.tasks import Attempt, Ending, MapTask, Task
@@ -74,7 +73,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.work import DOUBTFUL_MAX
+from map_reduce.messages.work import DOUBTFUL_MAX, furthest
 from map_reduce.tuples import NamedTuple
 
 KNOWN_BAD_MAX = 100

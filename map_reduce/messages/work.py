@@ -304,6 +304,13 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     sure: bool = False
 
 
+def furthest(*suspects: Suspect) -> Suspect:
+    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
+    are not bad, since a node got past them. Keys have no order, so the first one counts."""
+    keys = [suspect for suspect in suspects if suspect.phase != "map"]
+    return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)
+
+
 class Skipping(msgspec.Struct, frozen=True, array_like=True):
     """For an attempt of a job in which bad records can be left out.
 

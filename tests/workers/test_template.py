@@ -65,6 +65,8 @@ def _about(index: int, item: Any) -> Any:
     yield "threads", threading.active_count()
     for number in os.listdir("/proc/self/fd"):
         if os.path.exists(f"/proc/self/fd/{number}") and int(number) > 2:
+            if any(os.path.sameopenfile(int(number), stream) for stream in (1, 2)):
+                continue
             yield "open", os.readlink(f"/proc/self/fd/{number}").partition(":")[0]
 
 
