@@ -37,7 +37,7 @@ from typing import Any, NoReturn, SupportsIndex
 
 from map_reduce.workers.segments import at_a_time
 from map_reduce.workers.telling import shown
-from map_reduce.workers.value_file import ValuePiece, ValueFile, Version
+from map_reduce.workers.value_file import ValueFile, ValuePiece, Version
 
 VALUES_MAX = 1 << 13
 """The most values in a piece."""
