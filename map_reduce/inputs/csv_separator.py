@@ -1,13 +1,15 @@
 """Detects the separator of CSV from a sample of its first rows.
 
 The sample is parsed with each usual separator. The right one gives rows with as many cells as there
-are columns. If several do, and nothing else speaks for one of them, the user has to choose.
+are columns. If several do, the most frequent one in the first line is taken, with a warning.
+If that decides nothing either, the user has to choose.
 """
 
 from __future__ import annotations
 
 import csv
 import re
+import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -26,6 +28,7 @@ FIT_SHARE_MIN = 0.9
 rows decide nothing."""
 
 QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
+_DECIMAL_COMMA = re.compile(r"\W{0,3}\d[\d. ]*,\d+\W{0,3}")
 
 
 def csv_reader(
@@ -60,15 +63,14 @@ class _Candidate(NamedTuple):
     fit: float
     """The share of rows with a cell for each column. Shorter rows count half."""
 
-    @property
-    def cuts_text(self) -> bool:
-        """Whether it stands within brackets in the first row, or beside quotes that it leaves."""
-        return any(
-            cell.count("(") != cell.count(")")
-            or cell.count("[") != cell.count("]")
-            or cell.count('"') % 2
-            for cell in self.first_row
-        )
+    is_readable: bool = False
+    """Whether it divides nearly all rows without too many cells, and some rows completely."""
+
+    cuts_text: bool = False
+    """Whether it stands within brackets or quotes in the first line."""
+
+    has_decimal_commas: bool = False
+    """Whether the rows have commas, and all of them are within cells such as ``1,5``."""
 
     @property
     def is_punctuation(self) -> bool:
@@ -80,16 +82,45 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     """Return the separator of the lines in ``sample``, which begin with line ``number`` of a file.
 
     Raises:
-        InputUnreadableError: several separators fit.
+        InputUnreadableError: several separators fit, and the first line does not decide.
     """
-    tried = [_try_separator(sign, sample, rows) for sign in SEPARATORS]
+    tried = {sign: _try_separator(sign, sample, rows) for sign in SEPARATORS}
+    best, rival = _best_fitting([*tried.values()])
+    usual = tried.get(_most_frequent(sample[0]))
+    if rival is None:
+        if usual is None or usual is best or not _may_have_uneven_rows(usual, best):
+            return best.sign
+        rival = usual
+    other = rival if usual is best else best
+    problem = (
+        f"the columns from line {number} of {path!r} on may be separated by {best.sign!r} or "
+        f"{rival.sign!r}: {shortened(sample[0].strip())!r}"
+    )
+    advice = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
+    if (
+        usual is None
+        or usual not in (best, rival)
+        or (len(usual.first_row) == 1 and len(rows.columns) > 1)
+        or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
+    ):
+        raise InputUnreadableError(f"{problem}; pass the right one, {advice}")
+    try:
+        warnings.warn(
+            f"{problem}. {usual.sign!r} is used; to confirm or change that, pass one, {advice}",
+            stacklevel=1,
+        )
+    except UserWarning as warning:  # the user's filter turns warnings into errors
+        raise InputUnreadableError(str(warning)) from None
+    return usual.sign
+
+
+def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
+    """Return the separator that fits the rows best, and another one if it is as likely."""
     candidates = [one for one in tried if one.columns > 1 and (one.fit or len(one.first_row) > 1)]
     if not any(len(one.first_row) > 1 for one in tried):
         # The table has one column, or its first row is shorter than the others.
-        others = [one.sign for one in candidates if one.fit > FIT_SHARE_MIN / 2 and one.sign != ","]
-        if others:
-            raise _ambiguous(others[0], ",", sample[0], path, number)
-        return ","
+        others = (one for one in candidates if one.fit > FIT_SHARE_MIN / 2 and one.sign != ",")
+        return tried[SEPARATORS.index(",")], next(others, None)
     if not candidates:
         candidates = [one for one in tried if len(one.first_row) > 1]
     best_fit = max(one.fit for one in candidates)
@@ -101,12 +132,44 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
         has_more = len(best.first_row) > len(rival.first_row)
         is_weak = rival.is_punctuation or len(rival.first_row) == 1
         if not (is_weak or (has_more and (best.sign != "," or not best.fit))):
-            raise _ambiguous(best.sign, rival.sign, sample[0], path, number)
-    return best.sign
+            return best, rival
+    return best, None
+
+
+def _most_frequent(line: str) -> str:
+    """Return the most frequent separator outside quotes: a comma if there is none, "" for a tie."""
+    unquoted = QUOTED_TO_END.sub("", line)
+    counts = Counter({sign: unquoted.count(sign) for sign in SEPARATORS})
+    [(sign, most), (_, second)] = counts.most_common(2)
+    return "" if most and most == second else sign
+
+
+def _may_have_uneven_rows(usual: _Candidate, best: _Candidate) -> bool:
+    """Whether ``usual`` may be right although ``best`` fits better, because rows differ in length.
+
+    A tab that fits better is believed: cells seldom contain one.
+    """
+    is_text = usual.cuts_text or usual.is_punctuation or best.has_decimal_commas
+    return usual.is_readable and not is_text and best.sign != "\t"
+
+
+def _has_header(rows: Rows) -> bool:
+    return rows.named and not rows.columns
+
+
+def _cuts_text(sign: str, line: str) -> bool:
+    escaped = re.escape(sign)
+    quoted_cell = rf'(?:^|(?<={escaped})) ?"(?:[^"]|"")*(?:"(?={escaped}|$)|\Z)'
+    return any(
+        cell.count("(") != cell.count(")")
+        or cell.count("[") != cell.count("]")
+        or cell.count('"') % 2
+        for cell in re.sub(quoted_cell, "", line).split(sign)
+    )
 
 
 def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
-    has_header = rows.named and not rows.columns
+    has_header = _has_header(rows)
     spaced = with_space(sign, sample[0]) if has_header and '"' in sample[0] else sign
     table: list[list[str]] = []
     with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
@@ -121,12 +184,15 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
         columns, data = len(rows.columns) or Counter(map(len, table)).most_common(1)[0][0], table
     complete = sum(len(row) >= columns and not any(row[columns:]) for row in data)
     short = sum(1 < len(row) < columns for row in data)
-    return _Candidate(sign, table[0], columns, (complete + short / 2) / max(1, len(data)))
-
-
-def _ambiguous(sign: str, other: str, line: str, path: str, number: int) -> InputUnreadableError:
-    return InputUnreadableError(
-        f"the columns from line {number} of {path!r} on may be separated by {sign!r} or {other!r}: "
-        f"{shortened(line.strip())!r}; pass the right one, as in Csv({path!r}, "
-        f"separator={sign!r}) or --separator {sign!r}"
+    divided = sum(len(row) > 1 for row in data)
+    readable = complete + short if rows.named else divided
+    with_commas = [cell for row in data for cell in row if "," in cell]
+    return _Candidate(
+        sign,
+        table[0],
+        columns,
+        fit=(complete + short / 2) / max(1, len(data)),
+        is_readable=complete > 0 and readable >= len(data) * FIT_SHARE_MIN,
+        cuts_text=_cuts_text(sign, sample[0]),
+        has_decimal_commas=bool(with_commas) and all(map(_DECIMAL_COMMA.fullmatch, with_commas)),
     )

@@ -13,7 +13,7 @@ from map_reduce import Csv, ServerInterface, reducers
 from map_reduce.errors import InputUnreadableError
 from map_reduce.testing import sequential
 
-pytestmark = pytest.mark.filterwarnings("error:quotes make one row")
+pytestmark = pytest.mark.filterwarnings("error:quotes make one row", "error:the columns from line")
 
 
 def rows_of(folder: Path, text: str, **how: Any) -> list[Any]:
@@ -50,14 +50,41 @@ def test_the_rows_decide_the_separator(
     ("text", "how"),
     [
         ("a;b,c\n1;2,3\n", {}),
-        ("a;b,c,d\n1;2,3,4\n", {}),
         ("1,5;2,5\n3,5;4,5\n", {"header": False}),
-        ("x\n1;2\n3;4\n5;6\n", {"header": False}),
+        ("x\n1;2\n3;4\n5;6\n", {"header": ["a", "b"]}),
     ],
 )
+@pytest.mark.filterwarnings("ignore:the columns from line")
 def test_two_separators_that_fit_are_refused(tmp_path: Path, text: str, how: Any) -> None:
     with pytest.raises(InputUnreadableError, match=r"may be separated by .*separator="):
         rows_of(tmp_path, text, **how)
+
+
+@pytest.mark.parametrize("sign", ";|\t")
+@pytest.mark.parametrize(
+    ("text", "header"),
+    [
+        ("id,name,tags a|b\n1,Ann,x|y\n2,Bob,z|w\n", True),
+        ("id,low|high,n\n1,3|4,2\n5,6|7,8\n", True),
+        ("1,Ann,x|y\n2,Bob,z|w\n", False),
+        ('1,"TV 32""",x|y\n2,Radio,z|w\n', False),
+        ("red\nred|blue\ngreen|blue\nred|green\n", False),
+    ],
+)
+def test_commas_are_taken_with_a_warning_if_another_sign_fits_too(
+    tmp_path: Path, text: str, header: bool, sign: str
+) -> None:
+    text = text.replace("|", sign)
+    with pytest.warns(UserWarning, match="',' is used.*separator="):
+        found = rows_of(tmp_path, text, header=header)
+    assert found == [*(csv.DictReader if header else csv.reader)(text.splitlines())]
+    assert found == rows_of(tmp_path, text, header=header, separator=",")
+
+
+def test_rows_of_different_lengths_keep_their_commas(tmp_path: Path) -> None:
+    text = "Ann,a|b,tea,jam\nBob,c|d\nCy,e|f,tea\n"
+    with pytest.warns(UserWarning, match="',' is used"):
+        assert rows_of(tmp_path, text, header=False) == [*csv.reader(text.splitlines())]
 
 
 @pytest.mark.parametrize(
