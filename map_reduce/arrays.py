@@ -6,8 +6,9 @@ becomes bytes. So unless all values have one type that is known to be safe, the 
 back and compared with them.
 
 These differences are accepted, because a column has only one type: an int becomes an equal float
-or Decimal, a tuple or set becomes a list, a dict gets None for the keys of other dicts, and a time
-with a zone becomes the same instant in the zone of the column.
+or Decimal, a float next to Decimals becomes an equal Decimal, a tuple or set becomes a list, a dict
+gets None for the keys of other dicts, and a time with a zone becomes the same instant in the zone
+of the column.
 
 This module is imported only if results become a table.
 """
@@ -33,9 +34,14 @@ _SAFE_TOGETHER = ({int, float}, {int, Decimal}, {str}, {bytes}, {bool}, {date}, 
 
 _WHOLE_FLOATS = 1 << 53
 
+_FLOATS_AS_DECIMALS = pa.decimal256(76, 56)
+"""Holds every float from 1/16 to 10**20 exactly."""
+
 
 def exact_array(values: Sequence[Any]) -> Any:
     """Return an array with these values. Raises one of :data:`ERRORS` if there is none."""
+    if {float, Decimal} <= set(map(type, values)):
+        values = _floats_as_decimals(values)
     array = pa.array(values)
     if _are_safe(values):
         return array
@@ -47,6 +53,8 @@ def exact_array(values: Sequence[Any]) -> Any:
 
 def exact_cast(column: Any, kind: Any) -> Any:
     """Return a column as another type. Raises one of :data:`ERRORS` if a value would change."""
+    if types.is_floating(column.type) and types.is_decimal(kind):  # a cast would round
+        return pa.array(_floats_as_decimals(column.to_pylist()), kind)
     try:
         cast = column.cast(kind)
     except pa.ArrowException:  # ints become Decimals only if the type has room for any int
@@ -63,6 +71,24 @@ def exact_cast(column: Any, kind: Any) -> Any:
     if not is_checked_by_pyarrow:
         _check(column.to_pylist(), cast)
     return cast
+
+
+def prefer_decimals(schemas: Sequence[Any]) -> list[Any]:
+    """Return the schemas with Decimals for floats in the columns where another one has Decimals."""
+    names = {field.name for schema in schemas for field in schema if types.is_decimal(field.type)}
+    return [
+        pa.schema(
+            field.with_type(_FLOATS_AS_DECIMALS)
+            if field.name in names and types.is_floating(field.type)
+            else field
+            for field in schema
+        )
+        for schema in schemas
+    ]
+
+
+def _floats_as_decimals(values: Sequence[Any]) -> list[Any]:
+    return [Decimal.from_float(value) if type(value) is float else value for value in values]
 
 
 def _are_safe(values: Sequence[Any]) -> bool:

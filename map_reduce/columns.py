@@ -376,8 +376,10 @@ def _groups(file: Any) -> Iterable[Any]:
 def _common(schemas: set[Any]) -> Any:
     """Return columns for all results."""
     pa = pyarrow()
+    from map_reduce.arrays import prefer_decimals
+
     unify = partial(pa.unify_schemas, promote_options="permissive")
-    ordered = sorted(schemas, key=str)
+    ordered = prefer_decimals(sorted(schemas, key=str))
     try:
         return unify(ordered)
     except pa.ArrowException as error:
