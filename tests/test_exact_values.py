@@ -120,8 +120,6 @@ ARROW_COLUMNS = [
     ),
     *[same(pa.time32(unit), time(23, 59, 59)) for unit in ("s", "ms")],
     *[same(pa.time64(unit), time.max) for unit in ("us", "ns")],
-    (pa.array([0, 86_400 * 10**6], pa.time64("us")), [time(0), BAD], EVERY_FORM),
-    (pa.array([1000, 1001], pa.time64("ns")), [time(0, 0, 0, 1), BAD], EVERY_FORM),
     *[same(pa.timestamp(unit), datetime(9999, 1, 1)) for unit in ("s", "ms")],
     same(pa.timestamp("us"), NOON, LAST, datetime.min, forms=f"{EVERY_FORM} int96"),
     same(NS, NOON, FINE, pd.Timestamp(-1), forms=f"{EVERY_FORM} int96"),
@@ -355,7 +353,7 @@ print([batch.values for batch in batches_of(split, None, keep_bad=True)])
 
 @pytest.mark.parametrize(
     ("pandas", "expected"),
-    [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "ConfigError: column 'x' has")],
+    [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "unreadable value of column 'x'")],
 )
 def test_periods_in_a_process_that_has_not_imported_pandas(
     tmp_path: Path, pandas: str, expected: str
@@ -394,10 +392,12 @@ RESULTS = [
     ([time(1, tzinfo=timezone.utc)], BAD),
     ([np.ma.masked_array([1, 2], [False, True])], BAD),
     ([[{b"a": 1}]], BAD),
+    ([[Decimal("0.1")], [0.5]], BAD),
+    *[([Decimal("0.1"), number], BAD) for number in (1e-40, float("nan"), float("inf"))],
     *[
         ([wrap(first), wrap(second)], BAD)
         for pair in [
-            *[(BIG, 0.5), (True, 2), (True, 0.5), (Decimal("0.1"), 0.5), ("a", b"b"), ("a", 1)],
+            *[(BIG, 0.5), (True, 2), (True, 0.5), ("a", b"b"), ("a", 1)],
             *[(DAY, NOON), (NOON, OSLO), (NOON, 5), (DAY, 5), (timedelta(1), 5), (FINE, LAST)],
             (ID, ID.bytes),
         ]
@@ -444,6 +444,16 @@ def test_results_out(tmp_path: Path, values: list[Any], expected: Any, form: str
             assert found == expected
     else:
         assert text_of(found) == text_of(expected)
+
+
+@pytest.mark.parametrize("form", ["arrow", "pandas", "one batch", "batches", "tasks"])
+def test_means_of_decimals_with_and_without_places(tmp_path: Path, form: str) -> None:
+    function = maps.fields("k", number="n")
+    means = [
+        reducers.mean("a", [function(0, {"k": "a", "n": Decimal(text)})[0][1] for text in texts])
+        for texts in (["3", "3", "4"], ["0.50", "2", "1"], ["1000000"])
+    ]
+    assert written(means, form, tmp_path) == means
 
 
 def test_small_ints_with_none_are_floats_in_pandas() -> None:

@@ -5,7 +5,8 @@ whether pandas was imported: nanoseconds, times of day outside a day, and extens
 the periods of pandas. Columns that contain such types are converted here, value by value.
 
 A value that Python cannot represent, such as a date after the year 9999, makes its row a bad
-record. The other rows are not affected.
+record. The other rows are not affected. Times of day that Python cannot represent, and values that
+need pandas where it is missing, become placeholders (``placeholders.py``).
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.errors import ConfigError, shortened
+from map_reduce.inputs.placeholders import InvalidTime, PandasValue, pandas_value
+from map_reduce.tuples import NamedTuple
 
 Converter = Callable[[Any], Any]
 """Returns the Python value of a scalar of pyarrow."""
@@ -30,28 +33,33 @@ _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
 
 
-def column_values(name: Any, field: Any, column: Any, problems: dict[int, str]) -> list[Any]:
+class _Column(NamedTuple):
+    """What converters need to know about their column."""
+
+    name: Any
+    pandas_value: Callable[..., Any]
+
+
+def column_values(
+    name: Any, field: Any, column: Any, problems: dict[int, str], *, to_pickle: bool = False
+) -> list[Any]:
     """Return the values of a column.
 
     Args:
         problems: gets the reason for each row whose value Python cannot represent. Such a value is
             None in the result.
+        to_pickle: whether the values are sent to another process, which may lack pandas. Objects of
+            pandas are then made when they are unpickled.
 
     Raises:
-        ConfigError: this machine lacks pandas or a time zone that the values need.
+        ConfigError: this machine lacks a time zone that the values need.
     """
-    convert = _converter(field)
+    convert = _converter(_Column(name, PandasValue if to_pickle else pandas_value), field)
     try:
         try:
             return column.to_pylist() if convert is None else [*map(convert, column)]
         except _VALUE_ERRORS:
             return [*_one_by_one(name, column, convert or _as_py, problems)]
-    except ImportError as error:
-        raise ConfigError(
-            f"column {name!r} has values that need a package that is missing ({error}). Periods, "
-            "intervals and nanoseconds need pandas: install it on every node, or read only other "
-            "columns"
-        ) from error
     except KeyError as error:  # of zoneinfo or pytz
         raise ConfigError(
             f"column {name!r} has a time zone that is unknown here ({error}). Install or update "
@@ -116,32 +124,35 @@ def _as_py(scalar: Any) -> Any:
     return scalar.as_py()
 
 
-def _converter(field: Any) -> Converter | None:
+def _converter(column: _Column, field: Any) -> Converter | None:
     """Return the converter for a field, or None if pyarrow's own conversion is exact."""
     kind, metadata = field.type, field.metadata or {}
     if isinstance(kind, pa.BaseExtensionType):
         serialize = getattr(kind, "__arrow_ext_serialize__", bytes)
-        of_storage = _of_extension(kind.extension_name, serialize(), kind.storage_type)
+        of_storage = _of_extension(column, kind.extension_name, serialize(), kind.storage_type)
         return None if of_storage is None else _nullable(lambda scalar: of_storage(scalar.value))
     if name := metadata.get(b"ARROW:extension:name"):  # this process has not registered the type
-        return _of_extension(name.decode(), metadata.get(b"ARROW:extension:metadata", b""), kind)
-    return _of_type(kind)
+        parameters = metadata.get(b"ARROW:extension:metadata", b"")
+        return _of_extension(column, name.decode(), parameters, kind)
+    return _of_type(column, kind)
 
 
 def _nullable(convert: Converter) -> Converter:
     return lambda scalar: convert(scalar) if scalar.is_valid else None
 
 
-def _of_extension(name: str, parameters: bytes, storage: Any) -> Converter | None:
+def _of_extension(column: _Column, name: str, parameters: bytes, storage: Any) -> Converter | None:
     """Return the converter for the stored values of an extension type."""
     if types.is_dictionary(storage):
-        of_value = _of_extension(name, parameters, storage.value_type)
+        of_value = _of_extension(column, name, parameters, storage.value_type)
         return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
-    of_storage = _of_type(storage)
+    of_storage = _of_type(column, storage)
     if name == "pandas.period":
-        return _nullable(partial(_period, json.loads(parameters)["freq"]))
+        return _nullable(partial(_period, column, json.loads(parameters)["freq"]))
     if name == "pandas.interval":
-        return _nullable(partial(_interval, json.loads(parameters)["closed"], of_storage or _as_py))
+        return _nullable(
+            partial(_interval, column, json.loads(parameters)["closed"], of_storage or _as_py)
+        )
     if name == "arrow.uuid":
         return _nullable(lambda scalar: uuid.UUID(bytes=scalar.as_py()))
     if name == "arrow.bool8":
@@ -149,16 +160,16 @@ def _of_extension(name: str, parameters: bytes, storage: Any) -> Converter | Non
     return of_storage
 
 
-def _of_type(kind: Any) -> Converter | None:
+def _of_type(column: _Column, kind: Any) -> Converter | None:
     if types.is_time(kind):
-        return _nullable(partial(_time, _NANOSECONDS[kind.unit]))
+        return _nullable(partial(_time, column, _NANOSECONDS[kind.unit]))
     if (types.is_timestamp(kind) or types.is_duration(kind)) and kind.unit == "ns":
-        return _nullable(partial(_with_nanoseconds, _simple_type(kind)))
+        return _nullable(partial(_with_nanoseconds, column, _simple_type(kind)))
     if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
-        of_value = _converter(pa.field("", kind.value_type))
+        of_value = _converter(column, pa.field("", kind.value_type))
         return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
     fields = [kind.field(at) for at in range(kind.num_fields)]
-    found = [_converter(field) for field in fields]
+    found = [_converter(column, field) for field in fields]
     if not any(found):
         return None
     inner = [convert or _as_py for convert in found]
@@ -180,39 +191,27 @@ def _struct(names: list[str], converters: list[Converter], scalar: Any) -> dict[
     return values
 
 
-def _time(unit_ns: int, scalar: Any) -> datetime.time:
+def _time(column: _Column, unit_ns: int, scalar: Any) -> Any:
     nanoseconds = scalar.value * unit_ns
-    if not 0 <= nanoseconds < _DAY_NS:
-        raise ValueError("the time is before 00:00, or 24:00 or later")
-    if nanoseconds % 1000:
-        raise ValueError("the time of day has nanoseconds")
+    if nanoseconds % 1000 or not 0 <= nanoseconds < _DAY_NS:
+        return InvalidTime(column.name, datetime.time, nanoseconds)
     return (datetime.datetime.min + datetime.timedelta(microseconds=nanoseconds // 1000)).time()
 
 
-def _with_nanoseconds(in_microseconds: Any, scalar: Any) -> Any:
+def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any:
     """Return a datetime or timedelta; pandas' subclass of it only if the value needs that."""
     microseconds, rest = divmod(scalar.value, 1000)
+    coarse = pa.scalar(microseconds, in_microseconds).as_py()
     if not rest:
-        return pa.scalar(microseconds, in_microseconds).as_py()
-    import pandas
-
+        return coarse
     if types.is_duration(in_microseconds):
-        return pandas.Timedelta(scalar.value, "ns")
-    return scalar.as_py()
+        return column.pandas_value(column.name, type(coarse), "Timedelta", scalar.value)
+    return column.pandas_value(column.name, type(coarse), "Timestamp", scalar.value, coarse.tzinfo)
 
 
-def _period(frequency: str, scalar: Any) -> Any:
-    import pandas
-
-    return pandas.Period(ordinal=scalar.as_py(), freq=frequency)
+def _period(column: _Column, frequency: str, scalar: Any) -> Any:
+    return column.pandas_value(column.name, object, "Period", scalar.as_py(), frequency)
 
 
-def _interval(closed: str, of_ends: Converter, scalar: Any) -> Any:
-    import pandas
-
-    ends = [*of_ends(scalar).values()]
-    if isinstance(ends[0], datetime.datetime):
-        ends = [*map(pandas.Timestamp, ends)]
-    elif isinstance(ends[0], datetime.timedelta):
-        ends = [*map(pandas.Timedelta, ends)]
-    return pandas.Interval(*ends, closed=closed)
+def _interval(column: _Column, closed: str, of_ends: Converter, scalar: Any) -> Any:
+    return column.pandas_value(column.name, object, "Interval", *of_ends(scalar).values(), closed)

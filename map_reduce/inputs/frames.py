@@ -121,10 +121,10 @@ class FrameRows(Sequence[Any]):
             yield from rows
 
     def __reduce__(self) -> tuple[Any, ...]:
-        columns, problems = self._values()
+        columns, problems = self._values(to_pickle=True)
         if columns and not problems:
             return rows_of, (self._names, columns)
-        rows = self._rows()
+        rows = self._rows(to_pickle=True)
         return type(rows), ([*rows],)
 
     def followed_by(self, more: Sized) -> FrameRows:
@@ -138,8 +138,8 @@ class FrameRows(Sequence[Any]):
         pairs = (pair for part in parts for pair in zip(part._numbers, part._rows(), strict=True))
         return [(number, row) for number, row in pairs if type(row) is dict]
 
-    def _rows(self) -> list[Any]:
-        columns, problems = self._values()
+    def _rows(self, *, to_pickle: bool = False) -> list[Any]:
+        columns, problems = self._values(to_pickle=to_pickle)
         rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
         if not problems:
             return rows
@@ -150,7 +150,7 @@ class FrameRows(Sequence[Any]):
             marked[at] = Undecodable(f"row {self._numbers[at]} of the data frame", reason)
         return marked
 
-    def _values(self) -> tuple[list[list[Any]], dict[int, str]]:
+    def _values(self, *, to_pickle: bool) -> tuple[list[list[Any]], dict[int, str]]:
         """Return the values by columns, and the reasons why rows are bad."""
         from map_reduce.inputs.arrow_values import column_values
 
@@ -159,7 +159,7 @@ class FrameRows(Sequence[Any]):
         columns = [
             [*map(_python_value, column[rows])]
             if field is None
-            else column_values(name, field, column[rows], problems)
+            else column_values(name, field, column[rows], problems, to_pickle=to_pickle)
             for name, field, column in zip(self._names, self._fields, self._columns, strict=True)
         ]
         return columns, problems

@@ -1,0 +1,119 @@
+"""Placeholders for cells that have no exact value in this process.
+
+A job that does not use such a cell runs as usual, even if it passes whole rows on. Any use of the
+cell raises an error that names its column. This module needs neither pyarrow nor pandas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime, time, timedelta, tzinfo
+from functools import cache
+from typing import Any, NoReturn
+
+
+class Placeholder:
+    """Raises an error on any use but ``repr``, ``isinstance``, copying and pickling."""
+
+    __slots__ = ("_arguments", "_column", "_kind")
+
+    def __init__(self, column: Any, kind: type, *arguments: Any) -> None:
+        self._column = column
+        self._kind = kind
+        self._arguments = arguments
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The class of the real value, so that ``isinstance`` selects the same cells."""
+        return self._kind
+
+    def __repr__(self) -> str:
+        return f"<unreadable value of column {self._column!r}, stored as {self._arguments!r}>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # libraries ask for their protocols
+            raise AttributeError(name)
+        raise self._error()
+
+    def _error(self) -> Exception:
+        raise NotImplementedError
+
+
+def _refuse(placeholder: Placeholder, *operands: Any) -> NoReturn:
+    raise placeholder._error()
+
+
+_OPERATIONS = (
+    "eq ne lt le gt ge hash bool str format int float neg pos abs contains add radd sub rsub mul "
+    "rmul truediv rtruediv floordiv rfloordiv mod rmod divmod rdivmod"
+)
+for _operation in _OPERATIONS.split():
+    setattr(Placeholder, f"__{_operation}__", _refuse)
+
+
+class InvalidTime(Placeholder):
+    """A time of day that has nanoseconds or lies outside a day."""
+
+    __slots__ = ()
+
+    def _error(self) -> Exception:
+        return ValueError(
+            f"column {self._column!r} has a time that Python cannot represent, "
+            f"{self._arguments[0]} nanoseconds after midnight. Read it with Parquet(…, "
+            "batches=True), or leave out such rows with on_bad_record"
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return InvalidTime, (self._column, time, *self._arguments)
+
+
+class PandasValue(Placeholder):
+    """A value of a class of pandas. It becomes that value if it is unpickled where pandas is."""
+
+    __slots__ = ()
+
+    def _error(self) -> Exception:
+        return ModuleNotFoundError(
+            f"column {self._column!r} has nanoseconds, periods or intervals, which need pandas; "
+            "install it on every node",
+            name="pandas",
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pandas_value, (self._column, self._kind, *self._arguments)
+
+
+def pandas_value(column: Any, kind: type, name: str, *arguments: Any) -> Any:
+    """Return a value of the pandas class ``name``, or a placeholder if pandas is missing."""
+    if (pandas := _import_pandas()) is None:
+        return PandasValue(column, kind, name, *arguments)
+    return _MAKERS[name](pandas, *arguments)
+
+
+@cache
+def _import_pandas() -> Any:
+    try:
+        import pandas
+    except ImportError:
+        return None
+    return pandas
+
+
+def _timestamp(pandas: Any, nanoseconds: int, zone: tzinfo | None) -> Any:
+    return pandas.Timestamp(nanoseconds, tz=zone, unit="ns")
+
+
+def _interval(pandas: Any, left: Any, right: Any, closed: str) -> Any:
+    if isinstance(left, datetime):
+        left, right = pandas.Timestamp(left), pandas.Timestamp(right)
+    elif isinstance(left, timedelta):
+        left, right = pandas.Timedelta(left), pandas.Timedelta(right)
+    return pandas.Interval(left, right, closed=closed)
+
+
+_MAKERS: dict[str, Callable[..., Any]] = {
+    "Timestamp": _timestamp,
+    "Timedelta": lambda pandas, nanoseconds: pandas.Timedelta(nanoseconds, "ns"),
+    "Period": lambda pandas, ordinal, frequency: pandas.Period(ordinal=ordinal, freq=frequency),
+    "Interval": _interval,
+}

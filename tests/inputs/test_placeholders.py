@@ -1,0 +1,92 @@
+"""Cells without an exact value do not disturb a job until it uses them."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import sys
+from collections.abc import Iterator
+from datetime import datetime, time
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from map_reduce import Options, Parquet, ServerInterface, maps, reducers
+from map_reduce.columns import table_of
+from map_reduce.errors import OutputError
+from map_reduce.formats import line_of
+from map_reduce.inputs import placeholders
+from map_reduce.inputs.frames import FrameRows
+from map_reduce.testing import sequential
+
+FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")
+NAIVE = FINE.tz_localize(None)
+TIMES = pa.array([86_400 * 10**9, 1001, 0], pa.time64("ns"))
+USES = [str, hash, bool, "{}".format, lambda x: x == 1, lambda x: 1 + x, lambda x: x.hour]
+
+
+@pytest.fixture
+def no_pandas(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Give a function that hides pandas from the code that makes its values, or shows it again."""
+
+    def hide(is_hidden: bool) -> None:
+        monkeypatch.setitem(sys.modules, "pandas", None if is_hidden else pd)
+        placeholders._import_pandas.cache_clear()
+
+    yield hide
+    hide(False)
+
+
+@pytest.mark.parametrize("form", ["frame", "parquet"])
+@pytest.mark.parametrize(
+    "value", [FINE, pd.Timedelta(1001), pd.Period("2024-03"), pd.Interval(NAIVE, NAIVE)], ids=repr
+)
+def test_values_of_pandas_on_a_node_without_it(
+    tmp_path: Path, no_pandas: Any, value: Any, form: str
+) -> None:
+    frame = pd.DataFrame({"k": ["a"], "x": [value]})
+    frame.to_parquet(tmp_path / "rows")
+    sent = pickle.dumps(FrameRows.of(frame))
+    no_pandas(True)
+    if form == "frame":
+        [row] = pickle.loads(sent)
+    else:
+        [row] = sequential(Parquet(tmp_path / "rows"), lambda n, r: [(0, r)], reducers.collect)[0]
+    assert row["k"] == "a"
+    assert isinstance(row["x"], datetime) == isinstance(value, datetime)
+    for use in USES:
+        with pytest.raises(ImportError, match=r"column 'x' .* need pandas"):
+            use(row["x"])
+    passed_on = pickle.dumps(copy.deepcopy(row))
+    no_pandas(False)
+    assert pickle.loads(passed_on) == {"k": "a", "x": value}
+
+
+def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
+    *cells, midnight = [row["x"] for row in FrameRows.of(pa.table({"x": TIMES}))]
+    assert midnight == time(0)
+    for cell in cells:
+        for use in USES:
+            with pytest.raises(ValueError, match="column 'x' has a time"):
+                use(cell)
+        for form in ("jsonl", "csv", "text"):
+            with pytest.raises((OutputError, ValueError), match="column 'x'"):
+                line_of(form)("k", cell)
+        with pytest.raises(OutputError, match="column 'x'"):
+            table_of(["k"], [cell])
+
+
+def test_such_a_time_is_a_bad_record_only_for_jobs_that_use_it(tmp_path: Path) -> None:
+    table = pa.table({"k": ["a"] * 3, "x": TIMES})
+    pq.write_table(table, tmp_path / "rows")
+    skip = Options(on_bad_record="skip:10")
+    with ServerInterface(quiet=True) as server:
+        for source in (table, Parquet(tmp_path / "rows")):
+            job = server.startup(source, lambda n, row: [(row["k"], row)], lambda k, v: len(v))
+            assert job.result(60) == {"a": 3}
+            job = server.startup(source, maps.fields("x"), reducers.sum, options=skip)
+            assert job.result(60) == {time(0): 1}
