@@ -204,9 +204,8 @@ def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any
     coarse = pa.scalar(microseconds, in_microseconds).as_py()
     if not rest:
         return coarse
-    if types.is_duration(in_microseconds):
-        return column.pandas_value(column.name, type(coarse), "Timedelta", scalar.value)
-    return column.pandas_value(column.name, type(coarse), "Timestamp", scalar.value, coarse.tzinfo)
+    name = "Timedelta" if types.is_duration(in_microseconds) else "Timestamp"
+    return column.pandas_value(column.name, type(coarse), name, scalar.value, coarse)
 
 
 def _period(column: _Column, frequency: str, scalar: Any) -> Any:

@@ -1,15 +1,22 @@
 """Placeholders for cells that have no exact value in this process.
 
-A job that does not use such a cell runs as usual, even if it passes whole rows on. Any use of the
-cell raises an error that names its column. This module needs neither pyarrow nor pandas.
+A job that does not use such a cell runs as usual, even if it passes whole rows on. A use that needs
+the exact value raises an error that names the column. This module needs neither pyarrow nor pandas.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime, time, timedelta, tzinfo
+from datetime import datetime, time, timedelta
 from functools import cache
 from typing import Any, NoReturn
+
+_COARSE_ATTRIBUTES = frozenset(
+    {"year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo", "utcoffset"}
+    | {"date", "weekday", "isoweekday", "isocalendar", "toordinal", "strftime"}
+    | {"days", "seconds", "microseconds"}
+)
+"""Attributes of timestamps and durations that do not depend on their nanoseconds."""
 
 
 class Placeholder:
@@ -30,7 +37,7 @@ class Placeholder:
     def __repr__(self) -> str:
         return f"<unreadable value of column {self._column!r}, stored as {self._arguments!r}>"
 
-    def __getattr__(self, name: str) -> NoReturn:
+    def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # libraries ask for their protocols
             raise AttributeError(name)
         raise self._error()
@@ -68,9 +75,17 @@ class InvalidTime(Placeholder):
 
 
 class PandasValue(Placeholder):
-    """A value of a class of pandas. It becomes that value if it is unpickled where pandas is."""
+    """A value of a class of pandas. It becomes that value if it is unpickled where pandas is.
+
+    The last argument of a timestamp or duration is its value rounded down to microseconds.
+    """
 
     __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _COARSE_ATTRIBUTES and self._kind in (datetime, timedelta):
+            return getattr(self._arguments[-1], name)
+        return super().__getattr__(name)
 
     def _error(self) -> Exception:
         return ModuleNotFoundError(
@@ -99,8 +114,8 @@ def _import_pandas() -> Any:
     return pandas
 
 
-def _timestamp(pandas: Any, nanoseconds: int, zone: tzinfo | None) -> Any:
-    return pandas.Timestamp(nanoseconds, tz=zone, unit="ns")
+def _timestamp(pandas: Any, nanoseconds: int, coarse: datetime) -> Any:
+    return pandas.Timestamp(nanoseconds, tz=coarse.tzinfo, unit="ns")
 
 
 def _interval(pandas: Any, left: Any, right: Any, closed: str) -> Any:
@@ -113,7 +128,7 @@ def _interval(pandas: Any, left: Any, right: Any, closed: str) -> Any:
 
 _MAKERS: dict[str, Callable[..., Any]] = {
     "Timestamp": _timestamp,
-    "Timedelta": lambda pandas, nanoseconds: pandas.Timedelta(nanoseconds, "ns"),
+    "Timedelta": lambda pandas, nanoseconds, coarse: pandas.Timedelta(nanoseconds, "ns"),
     "Period": lambda pandas, ordinal, frequency: pandas.Period(ordinal=ordinal, freq=frequency),
     "Interval": _interval,
 }

@@ -26,7 +26,7 @@ from map_reduce.testing import sequential
 FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")
 NAIVE = FINE.tz_localize(None)
 TIMES = pa.array([86_400 * 10**9, 1001, 0], pa.time64("ns"))
-USES = [str, hash, bool, "{}".format, lambda x: x == 1, lambda x: 1 + x, lambda x: x.hour]
+USES = [str, hash, bool, "{}".format, lambda x: x == 1, lambda x: 1 + x, lambda x: x.isoformat()]
 
 
 @pytest.fixture
@@ -64,6 +64,17 @@ def test_values_of_pandas_on_a_node_without_it(
     passed_on = pickle.dumps(copy.deepcopy(row))
     no_pandas(False)
     assert pickle.loads(passed_on) == {"k": "a", "x": value}
+
+
+def test_the_day_of_a_time_with_nanoseconds_needs_no_pandas(no_pandas: Any) -> None:
+    time_, span = pd.Timestamp(-1, tz="UTC"), pd.Timedelta(-1)
+    sent = pickle.dumps(FrameRows.of(pd.DataFrame({"t": [time_], "d": [span]})))
+    no_pandas(True)
+    [row] = pickle.loads(sent)
+    no_pandas(False)
+    assert type(row["t"]) is placeholders.PandasValue
+    assert (row["t"].date(), row["t"].microsecond) == (time_.date(), time_.microsecond)
+    assert (row["d"].days, row["d"].microseconds) == (span.days, span.microseconds)
 
 
 def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
