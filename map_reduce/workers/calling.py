@@ -639,7 +639,9 @@ class MapSide:
             try:
                 hash(pair[0])
             except Exception as unhashable:  # noqa: BLE001  a user's __hash__ can raise anything
-                told = unhashable if method_of(unhashable) else None  # to show the user's lines
+                # Keep the error if it shows the user's lines, or that the node lacks a package.
+                is_kept = method_of(unhashable) or isinstance(unhashable, ImportError)
+                told = unhashable if is_kept else None
                 return self._stop(BadKeyError, _no_key(pair[0], unhashable), told)
         if isinstance(error, StopIteration):
             return self._stop(MapError, _ENDS_A_LOOP, error)
