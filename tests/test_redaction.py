@@ -21,7 +21,7 @@ from loopback_only import loopback_only, refusing
 from store_servers import WebServer, nothing_kept, web_server
 
 from map_reduce import Csv, Files, Job
-from map_reduce.client.history import remembered
+from map_reduce.client.history import past_jobs, remembered
 from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of
 from map_reduce.errors import MapReduceError
@@ -141,9 +141,13 @@ def test_the_name_of_a_job() -> None:
 
 def test_an_old_history_opens_and_is_shown_without_secrets(tmp_path: Path) -> None:
     command = f"map-reduce run 'http://host/a?s={HIDDEN}' --map words"
-    old = PastJob("a" * 64, "words", 1.0, 2.0, 1, Progress("done"), 0, command=command)
+    old = PastJob(
+        "a" * 64, f"http://host/a?s={HIDDEN}", 1.0, 2.0, 1, Progress("done"), 0, command=command
+    )
     (tmp_path / NEW).write_bytes(b"\n%b\n" % encoded(old))
-    job = remembered(History(tmp_path, jobs_max=9, days_max=1, wall_s=lambda: 3.0), old.job_id)
+    history = History(tmp_path, jobs_max=9, days_max=1, wall_s=lambda: 3.0)
+    assert [job.name for job in past_jobs(history)] == ["http://host/a?…"]
+    job = remembered(history, old.job_id)
     assert job is not None
     assert job.command == "map-reduce run 'http://host/a?…' --map words"
 

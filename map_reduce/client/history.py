@@ -73,7 +73,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.pickling import HERE
-from map_reduce.redaction import mask_arguments
+from map_reduce.redaction import mask_arguments, redact_links
 from map_reduce.server.access import Access
 from map_reduce.server.configs import NodeConfig
 from map_reduce.tuples import NamedTuple
@@ -301,12 +301,13 @@ def scripts_memory() -> History:
 
 
 def past_lines(memory: Memory, count: float = math.inf, beginning: str = "") -> list[PastJobLine]:
-    """Return the latest ended jobs whose ids start with ``beginning``."""
+    """Return the latest ended jobs whose ids start with ``beginning``. Their names are redacted,
+    because earlier versions stored them with secrets."""
     found: list[PastJobLine] = []
     message = ListPastJobs(math.inf, "", beginning)
     while len(found) < count:
         told = memory.listed(message)
-        found += told.lines
+        found += (msgspec.structs.replace(one, name=redact_links(one.name)) for one in told.lines)
         if not (told.more and told.lines):
             break
         last = told.lines[-1]
