@@ -621,8 +621,8 @@ def _matches(path: str, format: TextFormat) -> _PathMatches:
     files = matches(path)
     is_listed = files not in ([path], [folder])
     if is_table and is_listed:
-        _refuse_versioned_tables(files)
         files = [file for file in files if os.path.basename(file) not in table_folders.SUMMARIES]
+        _refuse_versioned_tables(files)
         if not files:
             raise InputMissingError(f"the pattern {path!r} matches no file with rows")
     return _PathMatches(path, files, is_listed)
@@ -651,14 +651,12 @@ def _head(path: str) -> bytes | None:
 
 def _refuse_versioned_tables(files: list[str]) -> None:
     """Check the folders above the files, also where links lead."""
-    one_in_each_folder = {os.path.dirname(file): file for file in files}.values()
-    paths = [*one_in_each_folder, *filter(os.path.islink, files)]
+    real = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, files))}
+    paths = [os.path.join(real[folder], name) for folder, name in map(os.path.split, files)]
     table_folders.refuse_versioned_tables(
-        [
-            *map(os.path.realpath, paths),
-            *(os.path.join(os.path.realpath(os.path.dirname(path)), "") for path in paths),
-        ],
+        [*paths, *map(os.path.realpath, filter(os.path.islink, files))],
         lambda folders: map(_names_in, folders),
+        lambda logs: (Path(log).read_bytes() for log in logs),
     )
 
 

@@ -7,8 +7,9 @@ that are also prefixes, and many forms of links in web pages.
 
 from __future__ import annotations
 
+import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from typing import TypeVar
@@ -16,6 +17,7 @@ from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.inputs import stores, table_folders
+from map_reduce.inputs.content_encoding import decoded
 from map_reduce.inputs.patterns import PathPattern, without_temporary
 from map_reduce.inputs.stores import FolderError, RemoteStore, StoredFile, WebStore, store_of
 from map_reduce.inputs.web_listing import path_below, with_credentials
@@ -122,8 +124,8 @@ class _FileSearch:
         files = self._files()
         kept = without_temporary(self._store.address, list(files), self._warnings)
         if of_tables:
-            self._refuse_versioned_tables(kept)
             kept = [path for path in kept if path.rpartition("/")[2] not in table_folders.SUMMARIES]
+            self._refuse_versioned_tables(kept)
         if not kept:
             pattern = redact_address(self._store.address)
             reasons = "".join(f"; {text}" for text in self._warnings) or self.hint
@@ -167,10 +169,18 @@ class _FileSearch:
                 f"{stores.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
-    def _refuse_versioned_tables(self, paths: Iterable[str]) -> None:
+    def _refuse_versioned_tables(self, paths: Sequence[str]) -> None:
         table_folders.refuse_versioned_tables(
-            paths, lambda folders: _in_threads(self._names_in, folders)
+            paths,
+            lambda folders: _in_threads(self._names_in, folders),
+            lambda logs: _in_threads(self._read, logs),
         )
+
+    def _read(self, address: str) -> bytes:
+        """Return the contents of a file."""
+        with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
+            encodings = store_of(address, self._store.storage).download(file.name)
+            return b"".join(decoded(file, encodings, redact_address(address)))
 
     def _list(self, folder: _ListedEntry) -> list[_ListedEntry]:
         """Return the entries of a folder; they can be at any depth below it."""
@@ -231,7 +241,8 @@ class _StoreSearch(_FileSearch):
         path = folder.file.address[len(self._server) :]
         prefix = "" if folder.path else self._pattern.prefix
         is_deep = bool(prefix) or self._pattern.is_recursive(folder.path)
-        start = f"{path.strip('/')}/".lstrip("/")
+        is_key = self._server.partition("://")[0] in stores.OBJECT_STORES  # each slash counts
+        start = f"{path if is_key else path.rstrip('/')}/".lstrip("/")
         entries = []
         address = folder.file.address if folder.path else ""
         for info in self._store.listing(path, prefix if is_deep else None, address):
@@ -246,7 +257,8 @@ class _StoreSearch(_FileSearch):
     def _names_in(self, folder: str) -> list[str] | None:
         if folder.startswith(f"{self._root}/"):
             path = tuple(folder[len(self._root) + 1 :].split("/"))
-            if len(path) > 1 and path not in self._folders:  # its parent was listed
+            is_parent_listed = len(path) > 1 and self._pattern.enters(path[:-1])
+            if is_parent_listed and path not in self._folders:
                 return None
         try:
             if not self._store.is_folder(folder.removeprefix(self._server)):
@@ -393,6 +405,9 @@ class _WebSearch(_FileSearch):
                 f"links that lead out of {redact_address(self._root)!r} are left out, such as "
                 f"{redact_address(link)!r}; to read them, pass their addresses"
             )
+
+    def _read(self, address: str) -> bytes:
+        return super()._read(address + self._query)
 
     def _names_in(self, folder: str) -> list[str] | None:
         links = self._web.links_if_any(f"{folder}/{self._query}")

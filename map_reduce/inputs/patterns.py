@@ -52,7 +52,7 @@ class PathPattern:
                     for at, part in enumerate(self._parts)
                     if at in positions
                     and fnmatchcase(name, part)
-                    and (part.startswith(".") or not name.startswith("."))
+                    and (part.startswith(".") or not _is_hidden(name))
                 }
             )
         return positions
@@ -63,6 +63,11 @@ class PathPattern:
             if part == "**" and at in positions:
                 positions.add(at + 1)
         return positions
+
+
+def _is_hidden(name: str) -> bool:
+    """A single dot is not hidden: an upload of ``./a.txt`` leaves it in the key."""
+    return name.startswith(".") and name != "."
 
 
 def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:

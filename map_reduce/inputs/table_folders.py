@@ -1,9 +1,9 @@
 """Chooses the files of a table among those in a folder, on this machine or in a store.
 
 Delta, Hudi and Iceberg keep files with changed and deleted rows beside the current ones, and only
-their logs say which are which. Folders and patterns that reach into such a table are refused.
-Files that are named in full can be the current ones, so they are refused only if they are certain
-to mix versions.
+their logs say which are which. Folders and patterns that reach into such a table are refused,
+unless their files are certain to be current. Files that are named in full can be those of any
+version, so they are refused only if they are certain to mix versions.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.inputs import table_logs
 from map_reduce.redaction import redact_argument
 
 MAGIC = (b"PAR1", b"ARROW1")
@@ -27,7 +28,6 @@ SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
 _COPY = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
 _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
 _HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
-_HUDI_FILE = re.compile(r"(.+)_[\d-]+_\d+\.parquet")  # file group, writer, time
 _ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
 
 NAMES_SHOWN = 3
@@ -83,16 +83,15 @@ def table_files(
 
 
 def refuse_versioned_tables(
-    paths: Iterable[str], names_in: Callable[[list[str]], Iterable[Sequence[str] | None]]
+    paths: Sequence[str], names_in: table_logs.ListFolders, read: table_logs.ReadFiles
 ) -> None:
-    """Check that no file belongs to a Delta, Hudi or Iceberg table.
+    """Check that no file can have old rows of a Delta, Hudi or Iceberg table.
 
     Args:
         paths: absolute paths, or addresses without queries.
-        names_in: returns the names in each folder, or None if there is no such folder.
 
     Raises:
-        InputUnreadableError: a file belongs to such a table.
+        InputUnreadableError: a file can have such rows.
     """
     folders = {path.rpartition("/")[0] for path in paths}
     parents = {parent for folder in folders for parent in _up_from(folder)}
@@ -111,11 +110,16 @@ def refuse_versioned_tables(
             is_numbered = any(re.match(r"v?\d", name) for name in versions)
             if is_numbered or (versions and f"{root}/data" in parents):
                 raise _refusal(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
-        elif log == "_delta_log":
-            if not names or any(map(_DELTA_LOG.fullmatch, names)):
+            continue
+        files = [file for file in paths if file.startswith(f"{root}/")]
+        if log == "_delta_log":
+            is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
+            if is_table and not table_logs.are_current_in_delta(root, files, names, read):
                 raise _delta_refusal(table)
-        elif not names or any(map(_HUDI_LOG.fullmatch, names)):
-            raise _hudi_refusal(table)
+        else:
+            is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
+            if is_table and not table_logs.are_current_in_hudi(root, files, names, names_in):
+                raise _hudi_refusal(table)
 
 
 def refuse_mixed_versions(paths: Iterable[str]) -> None:
@@ -134,7 +138,7 @@ def refuse_mixed_versions(paths: Iterable[str]) -> None:
             raise _delta_refusal(repr(root))
         if os.path.isdir(f"{root}/.hoodie"):
             inside = (file for file in files if file.startswith(f"{root}/"))
-            groups = [found[1] for found in map(_HUDI_FILE.fullmatch, inside) if found]
+            groups = [found[1] for found in map(table_logs.HUDI_FILE.fullmatch, inside) if found]
             if len(set(groups)) < len(groups):
                 raise _hudi_refusal(repr(root))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import json
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
@@ -174,6 +175,68 @@ def test_no_folder_or_pattern_reaches_into_a_versioned_table(
     assert numbers(anywhere.read(Parquet, "lake/*/*.parquet")) == [3]
 
 
+def commit(place: Place, version: int, **files: dict[str, Any]) -> None:
+    actions = "\n".join(json.dumps({kind: file}) for kind, file in files.items())
+    place.put(f"t/_delta_log/{version:020}.json", actions.encode())
+
+
+def test_current_files_of_a_delta_table_are_read(anywhere: Place) -> None:
+    for number, folder in enumerate(["y=1", "y=1", "y=2"]):
+        anywhere.put(f"t/{folder}/{number}.parquet", table(number))
+        commit(anywhere, number, add={"path": f"{folder.replace('=', '%3D')}/{number}.parquet"})
+    assert numbers(anywhere.read(Parquet, "t/*/*.parquet")) == [0, 1, 2]
+    if not anywhere.root.startswith("http"):
+        assert numbers(anywhere.read(Parquet, "t/y=1")) == [0, 1]
+        assert numbers(anywhere.read(Parquet, "t")) == [0, 1, 2]
+    commit(anywhere, 3, remove={"path": "y%3D2/2.parquet"})
+    assert numbers(anywhere.read(Parquet, "t/y=1/*")) == [0, 1]
+    with pytest.raises(InputUnreadableError, match="is a Delta table"):
+        anywhere.read(Parquet, "t/*/*.parquet")
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("uncommitted.parquet", ""),
+        ("_delta_log/11.json", '{"remove":{"path":"a.parquet"}}'),
+        ("_delta_log/11.json", '{"add":{"path":"a.parquet","deletionVector":{"cardinality":1}}}'),
+        ("_delta_log/11.json", '{"add":{"path":"s3://original/b.parquet"}}'),
+        ("_delta_log/11.json", '{"remove":{"pa'),
+        ("_delta_log/12.json", "{}"),
+        ("_delta_log/_staged_commits/11.a.json", "{}"),
+    ],
+)
+def test_any_doubt_about_a_delta_table_is_an_error(disk: Place, name: str, data: str) -> None:
+    disk.put("t/a.parquet", table(1))
+    checkpoint = io.BytesIO()
+    parquet.write_table(pa.table({"add": [{"path": "a.parquet"}, None]}), checkpoint)
+    disk.put("t/_delta_log/10.checkpoint.parquet", checkpoint.getvalue())
+    assert numbers(disk.read(Parquet, "t/*.parquet")) == [1]
+    disk.put(f"t/{name}", data.encode())
+    with pytest.raises(InputUnreadableError, match="is a Delta table"):
+        disk.read(Parquet, "t/*.parquet")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "y=1/a-0_0-2-0_12.parquet",
+        "y=1/.a-0_10.log.1_0-2-0",
+        ".hoodie/timeline/12_13.replacecommit",
+        ".hoodie/timeline/11.inflight",
+    ],
+)
+def test_a_hudi_table_is_read_while_it_only_grows(anywhere: Place, change: str) -> None:
+    for name in ("hoodie.properties", "timeline/10.inflight", "timeline/10_11.commit"):
+        anywhere.put(f"lake/t/.hoodie/{name}", b"x")
+    anywhere.put("lake/t/y=1/a-0_0-1-0_10.parquet", table(1))
+    anywhere.put("lake/t/y=1/b-0_0-1-0_11.parquet", table(2))
+    assert numbers(anywhere.read(Parquet, "lake/*/*/*_1[01].parquet")) == [1, 2]
+    anywhere.put(f"lake/t/{change}", table(3))
+    with pytest.raises(InputUnreadableError, match="is a Hudi table"):
+        anywhere.read(Parquet, "lake/*/*/*_1[01].parquet")
+
+
 def test_links_and_relative_paths_into_a_versioned_table(
     disk: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +323,13 @@ def test_a_key_that_is_also_a_prefix(bucket: Place) -> None:
     assert bucket.read(Files, "d/*") == bucket.read(Files, "*/?") == ["d/a", "d/c"]
     assert bucket.read(Files, "d/*/*") == ["d/a/b"]
     assert bucket.read(Files, "d/a*") == bucket.read(Files, "d/a") == ["d/a"]
+
+
+def test_keys_with_a_dot_or_nothing_between_slashes(bucket: Place) -> None:
+    for name in ("d/./a", "d//b", "d/c"):
+        bucket.put(name, name.encode())
+    assert bucket.read(Files, "d/**") == ["d/./a", "d//b", "d/c"]
+    assert bucket.read(Files, "d//**") == ["d//b"]
 
 
 def test_an_empty_key_that_marks_a_folder(bucket: Place) -> None:
@@ -408,6 +478,12 @@ def test_a_listing_of_several_pages(web: ScriptedServer, link: str, second: str)
     web.answers["logs/?page=3"] = 404, b"", {}
     with pytest.raises(InputUnreadableError, match="a page of the list of files is missing"):
         values(web.address("logs/*"))
+
+
+def test_a_partition_of_a_delta_table_with_escapes(site: Place) -> None:
+    site.put("t/y%20z/a.parquet", table(1))
+    commit(site, 0, add={"path": "y%20z/a.parquet"})
+    assert numbers(site.read(Parquet, "t/y%20z/*")) == [1]
 
 
 def test_folders_without_a_slash_and_redirects_to_other_matches(web: ScriptedServer) -> None:
