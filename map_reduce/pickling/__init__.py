@@ -39,6 +39,12 @@ __all__ = ["HERE", "PROTOCOL", "DataPickler", "Pickler", "ValuePickler", "dump_b
 
 PROTOCOL = 5
 
+STREAM_PATHS = (
+    *("/dev/stdout", "/dev/stderr"),
+    *("/dev/fd/1", "/dev/fd/2", "/proc/self/fd/1", "/proc/self/fd/2"),
+)
+"""Workers look for these in the pickled functions (``workers/stream_pipes.py``)."""
+
 
 def __getattr__(name: str) -> Any:
     # Import the picklers late, because most worker processes only load pickles.

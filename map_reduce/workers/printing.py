@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.messages.work import StartAttempt, WholeWork, WrittenLine
+from map_reduce.workers.stream_pipes import StreamPipes
 
 ORDER, LOADS, LOADED, AGAIN = b"o", b"l", b"d", b"a"
 
@@ -38,6 +39,11 @@ _MARK_PREFIX = b"\x00\xf5\x1e\xc1mark\xfe"
 _LENGTH_BYTES = 8
 _MARK_BYTES = len(_MARK_PREFIX) + 1 + _LENGTH_BYTES
 _MARKS = re.compile(_MARK_PREFIX + rb"(.)(.{%d})" % _LENGTH_BYTES, re.DOTALL)
+
+_OVERWRITTEN = (
+    b"map-reduce: printed lines may be lost or damaged, because /dev/stdout or /dev/stderr was "
+    b"opened. Write to sys.stdout or sys.stderr, or name the path in the code of your function\n"
+)
 
 
 def stdout_in(folder: Path) -> Path:
@@ -57,17 +63,25 @@ class OutputMarker:
     def __init__(self) -> None:
         self._stderr = os.dup(2)
         self._stdout: int | None = None
+        self._pipes: StreamPipes | None = None
         self.stdout_bytes = 0
         """The length of standard output at the last mark."""
         sys.stdout = sys.__stdout__ = _text_stream(1, "<stdout>", self)  # type: ignore[misc]
         sys.stderr = sys.__stderr__ = _text_stream(2, "<stderr>", self)  # type: ignore[misc]
 
-    def open_stdout(self, folder: Path) -> None:
+    def open_stdout(self, folder: Path, *, through_pipes: bool = False) -> None:
         """Send standard output to its own file, which the node creates for the first attempt."""
         path = stdout_in(folder)
         self._stdout = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
         path.unlink()
         os.dup2(self._stdout, 1)
+        if through_pipes:
+            self._pipes = StreamPipes(self._stdout, self._stderr)
+
+    def drain(self) -> None:
+        """Move the output that waits in pipes to the files."""
+        if self._pipes is not None:
+            self._pipes.drain()
 
     def mark(self, kind: bytes) -> None:
         """Write a mark after the output so far."""
@@ -77,6 +91,7 @@ class OutputMarker:
 
     def write_mark(self, kind: bytes = ORDER) -> None:
         """Write a mark without flushing; one for the order only if standard output has grown."""
+        self.drain()
         with contextlib.suppress(OSError):  # closed by user code
             length = 0 if self._stdout is None else os.lseek(self._stdout, 0, os.SEEK_CUR)
             if kind != ORDER or length != self.stdout_bytes:
@@ -90,6 +105,15 @@ class OutputMarker:
             return os.lseek(self._stderr, 0, os.SEEK_CUR)
         except OSError:  # closed by user code
             return EVERYTHING
+
+    def warn_of_overwriting(self) -> None:
+        """Warn if a file was written to through another descriptor, and go on at its end."""
+        with contextlib.suppress(OSError):  # closed by user code
+            for file in () if self._pipes or self._stdout is None else (self._stderr, self._stdout):
+                before, size = os.lseek(file, 0, os.SEEK_CUR), os.fstat(file).st_size
+                if not before <= size <= os.lseek(file, 0, os.SEEK_CUR):  # others can be writing
+                    os.lseek(file, max(before, size), os.SEEK_SET)
+                    os.write(self._stderr, _OVERWRITTEN)
 
 
 class _MarkingFile(io.FileIO):
@@ -106,6 +130,8 @@ class _MarkingFile(io.FileIO):
         written = super().write(data)
         if self._is_stdout:
             self._marker.write_mark()
+        else:
+            self._marker.drain()
         return written
 
 

@@ -50,6 +50,7 @@ from map_reduce.messages.work import (
 )
 from map_reduce.pickling import HERE, arrival
 from map_reduce.tuples import NamedTuple
+from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempt import run_attempt
 from map_reduce.workers.calling import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Tracker, Watch
 from map_reduce.workers.functions import LoadedFunctions, load_functions, start_job
@@ -168,7 +169,8 @@ class WorkerProcess:
             if run is None:
                 continue
             if leftovers is None:
-                self._output.open_stdout(run.folder)
+                pickled = run.local.functions or run.order.functions.inline
+                self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
@@ -225,6 +227,7 @@ class WorkerProcess:
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         recycle = _flush() or leftovers.in_the_way() or self._mistrusted(outcome)
+        self._output.warn_of_overwriting()
         written = self._output.position()
         try:
             made = bytes(small) if isinstance(outcome, MapOutput) and path is None else None

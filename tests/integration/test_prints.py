@@ -82,6 +82,36 @@ def test_pipes_and_files_get_exactly_what_was_written(
     assert shown.err == every_byte
 
 
+def test_streams_can_be_opened_by_their_paths(capsys: pytest.CaptureFixture[str]) -> None:
+    def write(number: int, item: str) -> list[tuple[str, int]]:
+        print("first")
+        for path in ("/dev/stdout", "/dev/stderr"):
+            Path(path).write_text("opened\n" * 20_000)
+            subprocess.run(f"echo child > {path}", shell=True, check=True)
+        print("last")
+        return []
+
+    with ServerInterface(slots=1, quiet=True) as server:
+        server.startup(["a"], write, total).result(WAIT_S)
+    shown, lines = capsys.readouterr(), "opened\n" * 20_000 + "child\n"
+    assert (shown.out, shown.err) == (f"first\n{lines}last\n", lines)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the file is not opened again")
+def test_a_path_from_the_input_gives_a_warning(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(
+        "from map_reduce import ServerInterface\n"
+        "write = lambda number, path: [(0, open(path, 'wb', 0).write(b'line'))]\n"
+        "with ServerInterface(slots=1, quiet=True) as server:\n"
+        "    server.startup([input()], write, lambda key, values: 0).result()\n"
+    )
+    command = [sys.executable, str(tmp_path / "job.py")]
+    done = subprocess.run(
+        command, input="/dev/stdout", capture_output=True, text=True, timeout=WAIT_S, check=True
+    )
+    assert "printed lines may be lost" in done.stderr
+
+
 def test_results_that_a_slow_reduce_prints_arrive_once(capsys: pytest.CaptureFixture[str]) -> None:
     def report(key: int, values: list[int]) -> None:
         print(key)
