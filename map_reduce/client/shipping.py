@@ -100,17 +100,20 @@ _SHARED = frozenset(("builtins", "re"))
 _NEVER_COPIED = frozenset(("_thread", "threading", "queue", "sqlite3", "weakref"))
 
 
-def pickle_with_cargo(value: Any, bytes_max: int, *, private: bool = False) -> bytes:
+def pickle_with_cargo(
+    value: Any, bytes_max: int, *, private: bool = False, chained: bool = False
+) -> bytes:
     """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
 
     Args:
         private: whether to send all environment variables.
+        chained: whether to send the classes that earlier jobs have sent, as they are now.
 
     Raises:
         FunctionError: it would take more than ``bytes_max``.
         Exception: as :func:`map_reduce.pickling.dumps`.
     """
-    gathering = _Gathering(bytes_max)
+    gathering = _Gathering(bytes_max, chained=chained)
     shared: frozenset[str] | None
     try:
         pickled = _with_cargo(value, gathering, private)
@@ -121,7 +124,7 @@ def pickle_with_cargo(value: Any, bytes_max: int, *, private: bool = False) -> b
         shared = None
     if shared == frozenset():
         return pickled
-    return _with_cargo(value, _Gathering(bytes_max, shared), private)
+    return _with_cargo(value, _Gathering(bytes_max, shared, chained), private)
 
 
 def _with_cargo(value: Any, gathering: _Gathering, private: bool) -> bytes:
@@ -187,9 +190,13 @@ class _Gathering:
             these modules do; None for all. From others, functions get copies of what they use, such
             as a data frame, which saves the import. An engine of SQLAlchemy, for example, cannot be
             copied.
+        chained: as in :func:`pickle_with_cargo`.
     """
 
-    def __init__(self, bytes_max: int, shared: frozenset[str] | None = frozenset()) -> None:
+    def __init__(
+        self, bytes_max: int, shared: frozenset[str] | None = frozenset(), chained: bool = False
+    ) -> None:
+        self._chained = chained
         self.shared = shared
         self.shared_after_all: frozenset[str] = frozenset()
         """Modules of which objects were copied, although nodes import them."""
@@ -253,8 +260,9 @@ class _Gathering:
     def cargo(self, private: bool) -> arrival.Cargo:
         """Return everything that the pickled values need."""
         main = vars(sys.modules["__main__"])
+        rest = self._earlier_classes(main) if self._chained else []
         self._walk_all()
-        rest = self._rest_of(main) if self._main_by_name else ()
+        rest += self._rest_of(main) if self._main_by_name else ()
         for (module, *path), value in sources.changed_by_script():
             self._tell(module, path, value)
         settings = changes.settings_taken(self.pickled)
@@ -263,6 +271,9 @@ class _Gathering:
             self._tell(module, path, value)
         self._walk_all()
         modules_state = self._state()
+        _SENT_MODULES.update(module.__name__ for module in self._sources.loaded())
+        if paths := self._sources.stream_paths():  # workers cannot find them in compressed code
+            settings["stream_paths"] = paths
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
         return arrival.Cargo(
             {name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
@@ -276,6 +287,24 @@ class _Gathering:
             self._installed,
             modules_state,
         )
+
+    def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
+        """Add the modules whose classes can be in data that the cluster holds, and return pickles
+        of such classes of the script. That data has only their earlier definitions."""
+        tracked: list[type] = [*machinery._DYNAMIC_CLASS_TRACKER_BY_CLASS]
+        names = _SENT_MODULES | {kind.__module__ for kind in tracked}
+        for module in _own_modules():
+            if module.__name__ in names - MAINS and any(
+                issubclass(type(value), type) and value.__module__ == module.__name__
+                for value in [*vars(module).values()]
+            ):
+                self.meet_module(module)
+        of_script = {
+            kind.__name__: kind
+            for kind in tracked
+            if kind.__module__ in MAINS and main.get(kind.__name__) is kind
+        }
+        return [part for name, kind in of_script.items() for part in self._parts({name: kind})]
 
     def _walk_all(self) -> None:
         """Add modules and their state until nothing refers to further ones."""
@@ -330,6 +359,13 @@ class _Gathering:
                 if not self._snapshot.add_tables(reached):
                     break
             self._walk_all()
+        for function, variable in self._snapshot.doubtful_caches(reached):
+            warnings.warn(
+                f"{function} has cached results, and the script sets {variable}, which it uses. "
+                "Workers compute these results again, with the present value. Call "
+                f"{function}.cache_clear() before the job, so that the script does the same",
+                stacklevel=2,
+            )
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         try:
             return self._snapshot.finish(
@@ -525,6 +561,9 @@ def _own_modules() -> list[types.ModuleType]:
                 _INSTALLED[name] = module
     return found
 
+
+_SENT_MODULES: set[str] = set()
+"""The user's modules that this process has sent with any job."""
 
 _INSTALLED: dict[str, types.ModuleType] = {}
 """Modules that are known not to be the user's own, because there can be thousands."""
@@ -766,13 +805,14 @@ FUNCTIONS_BYTES_MAX = 1 << 30
 """Largest size of the functions, which every worker process holds in memory."""
 
 
-def pickle_functions(job: Job, *, private: bool = False) -> bytes:
+def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) -> bytes:
     """Return the pickled tuple (map, reduce, combine or None, sort, sort_values, save_as), with
     everything that the functions need of the user's modules.
 
     Args:
         private: only this user's own workers on this machine see the pickle, so it can contain all
             environment variables, secrets included.
+        chained: the input is in the cluster already, as the results of a job or as a dataset.
 
     Raises:
         FunctionError: a function does not pickle; the message names the object and the path to it.
@@ -780,7 +820,9 @@ def pickle_functions(job: Job, *, private: bool = False) -> bytes:
     """
     return _pickled(
         job,
-        functools.partial(pickle_with_cargo, bytes_max=FUNCTIONS_BYTES_MAX, private=private),
+        functools.partial(
+            pickle_with_cargo, bytes_max=FUNCTIONS_BYTES_MAX, private=private, chained=chained
+        ),
     )
 
 
@@ -860,13 +902,16 @@ _SHAPE_OF_SUM = _shape(_plain_sum.__code__)
 
 
 class _MarkingPickler(ValuePickler):
-    """Pickles by value, and keeps the identity of markers."""
+    """Pickles by value, and keeps the identity of markers. Those with mutable attributes are
+    copied, because the functions run in this process and must not change the script's objects."""
 
     def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
         super().__init__(file, protocol)
         self._markers = markers.Registrar()
 
     def reducer_override(self, value: Any) -> Any:
+        if markers.has_containers(value):
+            return NotImplemented
         self._markers.note(value)
         return super().reducer_override(value)
 

@@ -196,6 +196,19 @@ class Snapshot:
                 todo += (part for name in new for part in variables[name])
         return names, {part[0] for part in seen - {KEEP}}
 
+    def doubtful_caches(self, reached: set[int]) -> Iterator[tuple[str, str]]:
+        """Yield the functions with cached results that use a variable which the script sets, each
+        with this variable. The results can be from before the change."""
+        for value in map(self._values.__getitem__, sorted(reached)):
+            if type(value) is functools._lru_cache_wrapper and value.cache_info().currsize:
+                function = objects.unwrapped(value)
+                if type(function) is types.FunctionType:
+                    module, names = function.__module__, names_in(function.__code__)
+                    for variable in sorted(self._assigned):
+                        owner, _, name = variable.rpartition(".")
+                        if name in names and (owner == module or owner.split(".")[-1] in names):
+                            yield f"{module}.{function.__qualname__}", variable
+
     def finish(self, reached: set[int], spare_bytes: int) -> state.ModulesState:
         """Return the graph.
 
@@ -489,7 +502,11 @@ def _kept_by(form: int, owner: Any) -> Callable[[Any, Any], bool]:
             value is not None and sys.modules.get(f"{owner.__name__}.{name}") is value
         )
     if form == state.INSTANCE and issubclass(type(owner), enum.Enum):
-        return lambda name, value: name.startswith("_") and name.endswith("_")
+        return lambda name, value: (
+            name.startswith("_")
+            and name.endswith("_")
+            and not (name == "_value_" and type(value) in (list, dict, set))
+        )
     if form != state.CLASS:
         return lambda key, value: False
     makers = objects.makers_of(owner)

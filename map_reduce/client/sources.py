@@ -32,7 +32,7 @@ from map_reduce import environment
 from map_reduce.late import Late
 from map_reduce.machine import frame_of
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.pickling import rebuild
+from map_reduce.pickling import STREAM_PATHS, rebuild
 from map_reduce.pickling.arrival import FUTURE_FLAGS, ModuleSource
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.objects import (
@@ -186,6 +186,11 @@ class ModuleSources:
                 maker = getattr(value, "_ns", None) or getattr(value, "_accessor", None) or value
                 if str(getattr(maker, "__module__", package)).partition(".")[0] != package:
                     yield (kind.__module__, kind.__name__, name), value
+
+    def stream_paths(self) -> list[str]:
+        """Return the paths of standard streams, such as /dev/stdout, that the code names."""
+        texts = " ".join(text for code in self._codes for text in names_in(code) if "/" in text)
+        return [path for path in STREAM_PATHS if path in texts]
 
     def found(self, contents: Mapping[str, Mapping[str, bytes]]) -> list[ModuleSource]:
         """Return all modules; those that the script has imported come first, in its order.
@@ -364,6 +369,7 @@ _ANYWAY = sys.stdlib_module_names | NEEDED_BY_IT | {THIS_LIBRARY, "cffi", "_cffi
 #     del textwrap.indent                               deletes one
 #     setattr(json, name, 5)                            sets one whose name the code may not tell
 #     mimetypes.types_map[".log"] = "text/plain"        changes an item
+#     table = mimetypes.types_map                       may change it through this variable
 #     torch.set_default_dtype(torch.float64)            calls a function that does so
 #
 # The places of such changes are read from the script's code; their present values are sent. For the
@@ -415,8 +421,9 @@ _CONTAINERS = (list, dict, set)
 MISSING = object()
 """The value of a place where nothing is."""
 
-READS, CHANGES_ITEM, SETS, SETS_BY_NAME = range(4)
-"""What code does with a dotted name. If it reads the name, it may call a method of that name."""
+READS, CHANGES_ITEM, SETS, SETS_BY_NAME, ALIASES = range(5)
+"""What code does with a dotted name. If it reads the name, it may call a method of that name. If it
+gives the object another name, it may change the object through that one."""
 
 
 def changed_by_script() -> Iterator[tuple[PlaceInData, Any]]:
@@ -427,6 +434,14 @@ def changed_by_script() -> Iterator[tuple[PlaceInData, Any]]:
     imported = _imported_containers(part for _, code in codes for part in inner_code(code))
     paths = {(id(known), *found): known for known, code in _scopes(codes) for found in _paths(code)}
     for (_, path, use), known in paths.items():
+        if use == ALIASES and (found := _place(known, path, READS, imported)) is not None:
+            if type(found[1]) in _CONTAINERS:
+                yield found
+            elif has_plain_state(found[1]):
+                imported.setdefault(id(found[1]), found[0])
+    for (_, path, use), known in paths.items():
+        if use == ALIASES:
+            continue
         if use == SETS_BY_NAME:
             yield from _set_by_name(known, path, _texts_in(codes))
             continue
@@ -993,6 +1008,8 @@ def _paths_in(code: types.CodeType) -> Iterator[tuple[PlaceInData, int]]:
             )
         if path in (["setattr"], ["vars"]):
             by_name = found.end() + (operations[found.end()] == _PUSH_NULL)
+        if len(path) > 1 and not found["sets"] and _STORES.match(operations, found.end()):
+            yield tuple(path), ALIASES
         if found["sets"]:
             yield tuple(path), SETS
         elif found["item"] is not None and _changes_item(operations, arguments, found.end()):
@@ -1037,6 +1054,11 @@ def _changes_item(operations: bytes, arguments: bytes, start: int) -> bool:
 
 
 _CACHE = 0
+_STORING = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_FAST_LOAD_FAST")
+_STORES = re.compile(
+    re.escape(bytes([_EXTENDED_ARG]))
+    + b"*[%s]" % re.escape(bytes(opcode.opmap[name] for name in _STORING if name in opcode.opmap))
+)
 _LOAD_NAME = opcode.opmap["LOAD_NAME"]
 _PUSH_NULL = opcode.opmap.get("PUSH_NULL")
 _SETS_ITEM = {opcode.opmap[name] for name in ("STORE_SUBSCR", "DELETE_SUBSCR")}

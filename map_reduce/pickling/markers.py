@@ -1,9 +1,10 @@
 """Keep the identity of markers, such as ``DELETED = object()``, in all processes of a job.
 
 A marker is pickled with a token, and each process has one object for each token. Every ``object()``
-is a marker. An instance of a user's class is one if its attributes are immutable and it was
-registered: the client registers the instances that it sends with the functions. If such an instance
-arrives with other attributes than the registered one has, it is a copy, so no change is lost.
+is a marker. An instance of a user's class is one if it was registered, and if its attributes are
+immutable or, for a class that compares by identity, a little built-in data. The client registers
+the instances that it sends with the functions. If such an instance arrives with other attributes
+than the registered one has, it is a copy, so no change is lost.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 
 INSTANCES_MAX = 1000
 """The most instances of one class that a :class:`Registrar` registers. More are ordinary data."""
+
+PARTS_MAX = 100
+"""The most objects in the attributes of a marker that has lists, dicts or sets."""
 
 _objects: dict[str, Any] = {}
 TOKENS: dict[int, str] = {}
@@ -49,7 +53,15 @@ def register(value: Any, token: str | None = None) -> str:
 def is_marker(value: Any) -> bool:
     """Whether the object can be registered."""
     kind: Any = type(value)
-    return kind is object or (is_marker_class(kind) and _is_immutable(_state_of(value)))
+    if kind is object or not is_marker_class(kind):
+        return kind is object
+    state = _state_of(value)
+    return _is_immutable(state) or (kind.__eq__ is object.__eq__ and _is_small_data(state))
+
+
+def has_containers(value: Any) -> bool:
+    """Whether the object is a marker with a list, a dict or a set in its attributes."""
+    return type(value) is not object and is_marker(value) and not _is_immutable(_state_of(value))
 
 
 @lru_cache(maxsize=1024)
@@ -123,7 +135,7 @@ def load_object(token: str) -> Any:
 def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
     """Return this process's instance for the token, or a copy if its attributes differ."""
     found = _registered(token)
-    if type(found) is arguments[1] and repr(_state_of(found)) == repr(_flat(state)):
+    if type(found) is arguments[1] and _is_same(_state_of(found), _flat(state)):
         return found
     made = objects.make(*arguments)
     objects.fill(made, state)
@@ -145,6 +157,31 @@ def _state_of(value: Any) -> tuple[Any, ...]:
 
 def _flat(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
     return (*state[0].items(), *state[1].items())
+
+
+def _is_small_data(state: tuple[Any, ...]) -> bool:
+    parts = [value for _, value in state]
+    for part in parts:  # the list grows
+        kind = type(part)
+        if kind in (tuple, list, dict, set, frozenset) and len(parts) + len(part) <= PARTS_MAX:
+            parts += [*part, *part.values()] if kind is dict else part
+        elif kind not in ATOMS:
+            return False
+    return True
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Compare built-in data, including the types of its parts and the order of dicts."""
+    kind = type(one)
+    if kind is not type(other):
+        return False
+    if kind is dict:
+        return _is_same([*one.items()], [*other.items()])
+    if kind in (set, frozenset):
+        return sorted(map(repr, one)) == sorted(map(repr, other))
+    if kind in (tuple, list):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    return repr(one) == repr(other)
 
 
 def _is_immutable(value: Any) -> bool:

@@ -223,7 +223,9 @@ def _is_mutable(kind: Any) -> bool:
         return False  # these keep their identity by other means
     if kind.__module__ == "typing" or kind.__module__.startswith(f"{objects.THIS_LIBRARY}."):
         return False
-    return kind.__hash__ in (None, object.__hash__) or objects.is_by_user(kind)
+    # Not ``kind.__hash__``, which runs descriptors: that of a mock makes a further mock.
+    hashes = (vars(base)["__hash__"] for base in kind.__mro__ if "__hash__" in vars(base))
+    return next(hashes) in (None, object.__hash__) or objects.is_by_user(kind)
 
 
 def is_flat(contents: tuple[list[Any], list[Any]]) -> bool:

@@ -28,6 +28,81 @@ def error_of(function, **options):
 """
 
 PROGRAMS = {
+    "classes that only the results of an earlier job know": {
+        "orders.py": """
+SCALE = 1
+class Order:
+    tax = 1
+    def total(self): return self.tax * SCALE
+""",
+        "job.py": """
+import orders
+class Refund:
+    tax = 1
+    def total(self): return -self.tax
+make = lambda key, value: [(key, orders.Order() if key else Refund())]
+first = server.startup(range(30_000), make, lambda key, values: values[0])
+first.wait()
+orders.Order.tax, orders.SCALE, Refund.tax = 2, 10, 7
+totals = run(first, lambda key, one: [(one.total(), 1)], lambda key, ones: sum(ones))
+assert totals == {20: 29_999, -7: 1}, totals
+""",
+    },
+    "a mock, and the value of a member": {
+        "shop.py": "import enum\nclass Kind(enum.Enum):\n    FOOD = [1]\ndef price(): return 1\n",
+        "job.py": """
+from unittest import mock
+import shop
+shop.Kind.FOOD.value.append(2)
+with mock.patch("shop.price", return_value=8):
+    assert in_worker(lambda: (shop.price(), shop.Kind.FOOD.value)) == (8, [1, 2])
+""",
+    },
+    "markers with lists in them": {
+        "marks.py": "class Mark:\n    def __init__(self): self.notes = []\nGONE = Mark()\n",
+        "job.py": """
+import marks
+NEW = marks.Mark()
+NEW.notes.append({"tags": {"a", "b"}})
+both = lambda key, values: (values[0] is marks.GONE, values[1] is NEW, values[1])
+assert run([NEW], lambda key, item: [(0, marks.GONE), (0, item)], both) == {0: (True, True, NEW)}
+assert in_worker(lambda: marks.GONE.notes.append(1) or marks.GONE).notes == [1]
+assert marks.GONE.notes == []
+""",
+    },
+    "an installed package under other names": {
+        "job.py": """
+import html, mimetypes, reprlib
+known = mimetypes.types_map
+known[".abcd"] = "text/abcd"
+short = reprlib.aRepr
+short.maxlist = 1
+def set_up():
+    entities = html.entities.html5
+    entities["ring;"] = "O"
+set_up()
+assert in_worker(lambda: mimetypes.guess_type("a.abcd")[0]) == "text/abcd"
+assert in_worker(lambda: html.unescape("&ring;")) == "O"
+assert in_worker(lambda: reprlib.repr([1, 2])) == "[1, ...]"
+""",
+    },
+    "cached results from before a change": {
+        "rates.py": "import functools\nRATE = 1\n@functools.cache\ndef rate(): return RATE\n",
+        "job.py": """
+import warnings
+import rates
+rates.rate()
+rates.RATE = 5
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always", UserWarning)
+    in_worker(lambda: rates.rate())
+    assert "rates.rate.cache_clear()" in str(caught[0].message)
+    caught.clear()
+    rates.rate.cache_clear()
+    assert in_worker(lambda: rates.rate()) == 5
+    assert not caught
+""",
+    },
     "ways to get to a module": {
         "config.py": "RATE = 0\n",
         "tools/__init__.py": "",
