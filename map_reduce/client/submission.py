@@ -36,7 +36,7 @@ import msgspec
 from map_reduce._version import PYTHON
 from map_reduce.client.cutting import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
 from map_reduce.client.handle import JobSource, error_of
-from map_reduce.client.inputs import AnyInput, FileInput, ItemInput
+from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.shipping import pickle_functions
 from map_reduce.client.sources import digest_of_imports, slow_imports
 from map_reduce.counters import PerTask
@@ -218,7 +218,8 @@ def submit(
     access.check_usable()
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
-    submission = access.patiently(lambda: _Submission(access, job, slots, loads or {}))
+    chained = any(isinstance(source, RingInput) for source in sources)
+    submission = access.patiently(lambda: _Submission(access, job, slots, loads or {}, chained))
     with submission.undone_on_failure():
         return submission.submit(sources)
 
@@ -280,11 +281,18 @@ def needs_numbers(job: Job, pickled: bytes) -> bool:
 
 
 class _Submission:
-    def __init__(self, access: Access, job: Job, slots: int, loads: Mapping[Member, float]) -> None:
+    def __init__(
+        self,
+        access: Access,
+        job: Job,
+        slots: int,
+        loads: Mapping[Member, float],
+        chained: bool = False,
+    ) -> None:
         self._access = access
         self._job = job
         self._slots = slots
-        self._pickled = pickle_functions(job, private=access.is_private)
+        self._pickled = pickle_functions(job, private=access.is_private, chained=chained)
         self._imports = b""
         if access.is_private:
             self._imports = slow_imports(self._pickled)
