@@ -25,8 +25,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from map_reduce.late import Late
 from map_reduce.messages.work import StartAttempt, WholeWork, WrittenLine
-from map_reduce.workers.stream_pipes import StreamPipes
+
+TYPE_CHECKING = False  # as in ``environment.py``
+if TYPE_CHECKING:
+    from map_reduce.workers import stream_pipes
+else:
+    stream_pipes = Late("map_reduce.workers.stream_pipes")
 
 ORDER, LOADS, LOADED, AGAIN = b"o", b"l", b"d", b"a"
 
@@ -63,7 +69,7 @@ class OutputMarker:
     def __init__(self) -> None:
         self._stderr = os.dup(2)
         self._stdout: int | None = None
-        self._pipes: StreamPipes | None = None
+        self._pipes: stream_pipes.StreamPipes | None = None
         self.stdout_bytes = 0
         """The length of standard output at the last mark."""
         sys.stdout = sys.__stdout__ = _text_stream(1, "<stdout>", self)  # type: ignore[misc]
@@ -76,7 +82,7 @@ class OutputMarker:
         path.unlink()
         os.dup2(self._stdout, 1)
         if through_pipes:
-            self._pipes = StreamPipes(self._stdout, self._stderr)
+            self._pipes = stream_pipes.StreamPipes(self._stdout, self._stderr)
 
     def drain(self) -> None:
         """Move the output that waits in pipes to the files."""
