@@ -615,10 +615,9 @@ class JobHandle(InRing):
                 if all(are_plain(data) for data, _ in parts):
                     self._results = Broadcast(parts, self.id)
                 else:
-                    self._results = dict_from(parts, self.id, unpickle_next)
+                    self._results = BroadcastDict(dict_from(parts, self.id, unpickle_next))
                 self._fetched(status)
-            results = self._results
-            return BroadcastDict(results) if isinstance(results, dict) else results
+            return self._results
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the results of :meth:`result` as a :class:`pyarrow.Table`.

@@ -165,10 +165,22 @@ def process_of(pool: WorkerPool) -> int:
     return pid
 
 
+def children_of(node: int | None = None) -> list[psutil.Process]:
+    """The child processes, without the resource tracker that ``multiprocessing`` keeps for good."""
+    found = []
+    for child in psutil.Process(node).children():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if child.status() == psutil.STATUS_ZOMBIE or "resource_tracker" not in " ".join(
+                child.cmdline()
+            ):
+                found.append(child)
+    return found
+
+
 def workers_of(node: int | None = None) -> list[psutil.Process]:
     """The worker processes of a node (this process by default), without their template."""
     found = []
-    for child in psutil.Process(node).children():
+    for child in children_of(node):
         with contextlib.suppress(psutil.NoSuchProcess):  # just ended, or not reaped yet
             is_template = any("template_process" in word for word in child.cmdline())
             found += child.children() if is_template else [child]
@@ -288,7 +300,7 @@ def process_pool(scratch: Path, slots: int = 1, **more: Any) -> Iterator[Process
         yield pool
     finally:
         pool.close()
-    assert psutil.Process().children(recursive=True) == []
+    assert children_of() == []
     left = descriptors() - before
     assert not left, left
     assert [thread for thread in threading.enumerate() if "map-reduce" in thread.name] == []
