@@ -1,9 +1,6 @@
 """Garbage collection goes on after a pause as it was set, and finds all garbage."""
 
 import gc
-import os
-import subprocess
-import sys
 import weakref
 
 import pytest
@@ -70,39 +67,3 @@ def test_frozen_objects_stay_frozen():
         assert gc.get_freeze_count() >= frozen - 100  # some of them may be gone
     finally:
         gc.unfreeze()
-
-
-LAST_WORDS = """
-import atexit, gc, sys
-frozen = gc.get_freeze_count()  # some are from the start in Python 3.12
-atexit.register(lambda: print("skips" if gc.get_freeze_count() > frozen else "searches"))
-from map_reduce import ServerInterface
-
-class Talker:
-    def __init__(self, path):
-        self.file, self.itself = open(path, "w"), self
-        self.file.write("the last words")
-
-def words(n, text):
-    return [(word, 1) for word in text.split()]
-
-if __name__ == "__main__":
-    server = ServerInterface(quiet=True, slots=1)
-    print(server.startup(["a"], words, lambda word, ones: sum(ones)).result(60))
-    talkers = [Talker(path) for path in sys.argv[1:]]
-"""
-
-
-def test_a_script_ends_without_a_search_unless_that_would_lose_something(tmp_path):
-    script = tmp_path / "script.py"
-    script.write_text(LAST_WORDS)
-
-    def said(*arguments):
-        command = (sys.executable, script, *arguments)
-        env = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-        done = subprocess.run(command, capture_output=True, env=env, timeout=60, check=True)
-        return done.stdout.split()[-1].decode()
-
-    assert said() == "skips"
-    assert said(tmp_path / "file") == "searches"
-    assert (tmp_path / "file").read_text() == "the last words"

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from map_reduce._version import PYTHON
-from map_reduce.client import ending  # noqa: F401  it sees to the end
 from map_reduce.environment import ADDRESS_VARIABLE, may_know_a_cluster
 from map_reduce.server import embedded
 
