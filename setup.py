@@ -1,7 +1,7 @@
 """All metadata stands in pyproject.toml; this file says how the compiled part is made.
 
 Its extension is optional: where it cannot be compiled, for want of a compiler or of Python's
-headers, the package is installed without it, and does the same in Python (map_reduce/kernel.py).
+headers, the package is installed without it, and does the same in Python (map_reduce/util/native.py).
 """
 
 from setuptools import Extension, setup

@@ -36,7 +36,6 @@ from map_reduce.jobs.tasks import (
     NodeSlots,
     Start,
 )
-from map_reduce.liveness import TASKS_SILENT_S
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -56,6 +55,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
+from map_reduce.messages.timeouts import TASKS_SILENT_S
 from map_reduce.server.local_cluster import LocalCluster
 from map_reduce.transport import wire
 

@@ -20,9 +20,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from map_reduce.certs import issue_to, make_authority
 from map_reduce.messages import BlockRef, Done, GetPiece, Message, Piece, Ping, PutPiece, Request
 from map_reduce.messages.identifiers import Address
+from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.credentials import Certificates, Credentials, Token
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.wire import Role

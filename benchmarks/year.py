@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import Any
 
 import measure
-from map_reduce.certs import Pair, issue, new_authority, now
+from map_reduce.transport.authority import Pair, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from map_reduce.transport.wire import Role
 

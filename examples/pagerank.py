@@ -16,7 +16,7 @@ from pathlib import Path
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.flags import StoreOnce
+from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.links")
 ONE = 1_000_000_000

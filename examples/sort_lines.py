@@ -11,7 +11,7 @@ from pathlib import Path
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.errors import MapReduceError
-from map_reduce.flags import StoreOnce
+from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 

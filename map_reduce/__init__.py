@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from map_reduce._version import VERSION as __version__
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from typing import Any
 

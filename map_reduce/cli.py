@@ -35,9 +35,9 @@ from typing import Any, NoReturn
 from map_reduce._version import VERSION
 from map_reduce.errors import ConfigError, MapError, MapReduceError, ReduceError, did_you_mean
 from map_reduce.files import INPUT_FORMATS
-from map_reduce.flags import StoreOnce
-from map_reduce.formats import BY_TASKS, FORMATS, split_format
-from map_reduce.redaction import redact_links
+from map_reduce.util.arguments import StoreOnce
+from map_reduce.util.redaction import redact_links
+from map_reduce.writers.text import BY_TASKS, FORMATS, split_format
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -893,7 +893,7 @@ def _certs_folder(options: argparse.Namespace) -> Path:
 
 
 def _make_authority(options: argparse.Namespace) -> int:
-    from map_reduce.certs import AUTHORITY_KEY_NAME, make_authority
+    from map_reduce.transport.authority import AUTHORITY_KEY_NAME, make_authority
 
     folder = _certs_folder(options)
     make_authority(folder)
@@ -906,7 +906,7 @@ def _make_authority(options: argparse.Namespace) -> int:
 
 
 def _issue_certs(options: argparse.Namespace) -> int:
-    from map_reduce.certs import issue_to
+    from map_reduce.transport.authority import issue_to
     from map_reduce.transport.wire import Role
 
     if bool(options.name) == bool(options.client):
@@ -933,7 +933,7 @@ def _issue_certs(options: argparse.Namespace) -> int:
 
 
 def _renew_certs(options: argparse.Namespace) -> int:
-    from map_reduce.certs import renew_due
+    from map_reduce.transport.authority import renew_due
 
     if options.days < 1:
         raise ConfigError(f"--days is {options.days}; it must be at least 1")
@@ -962,7 +962,7 @@ def hosts_of(networks: Sequence[str]) -> list[str]:
 
 
 def _roll_certs_over(options: argparse.Namespace) -> int:
-    from map_reduce.certs import finish_roll_over, not_renewed, roll_over
+    from map_reduce.transport.authority import finish_roll_over, not_renewed, roll_over
 
     folder = _certs_folder(options)
     told = finish_roll_over(folder) if options.finish else roll_over(folder)

@@ -12,7 +12,7 @@ from typing import Any
 
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.frozen import dataclass, field
-from map_reduce.redaction import redact_argument
+from map_reduce.util.redaction import redact_argument
 
 __all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]
 

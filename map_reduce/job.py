@@ -13,8 +13,8 @@ from msgspec.structs import force_setattr
 from map_reduce import files
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
-from map_reduce.formats import BY_TASKS, check_format
-from map_reduce.redaction import redact_links
+from map_reduce.util.redaction import redact_links
+from map_reduce.writers.text import BY_TASKS, check_format
 
 __all__ = ["Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
@@ -24,7 +24,6 @@ MapFunction = Callable[[Any, Any], Any]
 
 ReduceFunction = Callable[[Any, list[Any]], Any]
 """``reduce(key, values)`` -> the key's result. Values are in the order of a sequential run."""
-
 
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 7 * 86400.0
 MEMORY_MB_MIN, MEMORY_MB_MAX = 128, 1 << 20

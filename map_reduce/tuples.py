@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import cache
 from types import CodeType, FunctionType
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from typing import Any
     from typing import NamedTuple as NamedTuple

@@ -203,8 +203,8 @@ issue_certificates() {
 import shutil, sys
 from pathlib import Path
 
-from map_reduce.certs import AUTHORITY_DAYS
-from map_reduce.certs import issue_to, make_authority
+from map_reduce.transport.authority import AUTHORITY_DAYS
+from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.wire import Role
 
 folder, name, *wanted = sys.argv[1:]

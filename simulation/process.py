@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import ClusterError
-from map_reduce.liveness import pause_s_max
 from map_reduce.messages import Account, Message
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.view import Detector
 from map_reduce.testing.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
 

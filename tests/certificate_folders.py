@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
-from map_reduce.certs import Pair, issue, new_authority, now
+from map_reduce.transport.authority import Pair, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from map_reduce.transport.wire import Role
 

@@ -9,8 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.errors import BadKeyError
-from map_reduce.kernel import compiled
 from map_reduce.pickling.results import Broadcast, BroadcastDict
+from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="installed without the compiled part")
 

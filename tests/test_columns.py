@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from map_reduce.columns import fitting, table_of
 from map_reduce.errors import OutputError
+from map_reduce.writers.arrow import fitting, table_of
 
 
 class Place(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.environment import looks_secret
+from map_reduce.util.environment import looks_secret
 
 
 @pytest.mark.parametrize(

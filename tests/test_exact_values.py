@@ -26,19 +26,19 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import maps, reducers
-from map_reduce.arrays import to_pandas
 from map_reduce.client.cutting import item_chunks
 from map_reduce.client.inputs import read_input
 from map_reduce.client.samples import picked_rows
 from map_reduce.client.saving import place_of, save
 from map_reduce.client.text import file_plan
-from map_reduce.columns import table_of
 from map_reduce.errors import ConfigError, InputError, OutputError
-from map_reduce.formats import line_of
 from map_reduce.inputs import tables
 from map_reduce.inputs.rows import Undecodable
 from map_reduce.job import Parquet
 from map_reduce.workers.reading import batches_of
+from map_reduce.writers.arrow import table_of
+from map_reduce.writers.arrow_arrays import to_pandas
+from map_reduce.writers.text import line_of
 
 DAY = date(2024, 3, 9)
 NOON = datetime(2024, 3, 9, 12, 30, 0, 7)

@@ -26,12 +26,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce import kernel
+from map_reduce.util import native
 from map_reduce.workers.keys import PRIMES
 
-loops: Any = kernel.compiled
+loops: Any = native.compiled
 only_compiled = pytest.mark.skipif(
-    kernel.compiled is None, reason="installed without the compiled part"
+    native.compiled is None, reason="installed without the compiled part"
 )
 
 
@@ -40,11 +40,11 @@ def test_it_is_compiled_where_there_is_a_compiler():
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which(compiler) or not headers.exists():
         pytest.skip(f"there is no {compiler}, or no {headers}")
-    assert kernel.compiled or os.environ.get("MAP_REDUCE_COMPILED") == "0"
+    assert native.compiled or os.environ.get("MAP_REDUCE_COMPILED") == "0"
 
 
 def test_it_can_be_done_without():
-    program = "from map_reduce import kernel; print(kernel.compiled, kernel.lines_of(b'a\\r\\nb'))"
+    program = "from map_reduce.util import native as kernel; print(kernel.compiled, kernel.lines_of(b'a\\r\\nb'))"
     told = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "MAP_REDUCE_COMPILED": "0"},
@@ -58,7 +58,7 @@ def test_it_can_be_done_without():
 
 @only_compiled
 def test_one_of_another_version_is_left_aside():
-    program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce import kernel; "
+    program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce.util import native as kernel; "
     told = subprocess.run(
         [sys.executable, "-c", program + "print(kernel.compiled, kernel.lines_of(b'a'))"],
         capture_output=True,
@@ -97,7 +97,7 @@ text_bytes = st.lists(
 @example(b"\r\n\r\n")
 @example("\u2028\x0b\x0c\x1c\n".encode())
 def test_lines(data):
-    assert outcome_of(kernel.lines_of, data) == outcome_of(kernel.python_lines_of, data)
+    assert outcome_of(native.lines_of, data) == outcome_of(native.python_lines_of, data)
 
 
 ascii_bytes = st.lists(
@@ -129,7 +129,7 @@ USES_OF_A_LINE = {
 @example(b"one\ntwo\nsix\n", ["keeps"])
 @example(b"seldom\nrarely\n", ["interns"])
 def test_lines_one_at_a_time_whatever_map_does_with_them(data, names):
-    expected = kernel.python_lines_of(data)
+    expected = native.python_lines_of(data)
     uses = [USES_OF_A_LINE[names[at % len(names)]] for at in range(len(expected))]
     lines, made = loops.AsciiLines(data), []
     for at, (right, use) in enumerate(zip(expected, uses, strict=True)):
@@ -164,7 +164,7 @@ def test_only_ascii_bytes_are_read_one_line_at_a_time(data):
 @only_compiled
 @given(text_bytes)
 def test_lines_are_texts_like_any_other(data):
-    for line in outcome_of(kernel.lines_of, data):
+    for line in outcome_of(native.lines_of, data):
         if isinstance(line, str):
             same = "".join(list(line))
             assert (line, hash(line), line.isascii()) == (same, hash(same), same.isascii())
@@ -178,19 +178,19 @@ def test_line_ends(data, start, length, pad):
     start = min(start, len(data))
     end = min(start + length + pad * 1500, len(data))
     for given_ in (data, bytearray(data)):
-        found = kernel.count_line_ends(given_, start, end)
-        assert found == kernel.python_count_line_ends(given_, start, end)
+        found = native.count_line_ends(given_, start, end)
+        assert found == native.python_count_line_ends(given_, start, end)
 
 
 def test_a_text_of_nothing_but_line_ends_is_counted():
-    assert kernel.count_line_ends(b"\n" * 70_000, 1, 70_000) == 69_999
+    assert native.count_line_ends(b"\n" * 70_000, 1, 70_000) == 69_999
 
 
 @only_compiled
 @pytest.mark.parametrize("bounds", [(-1, 2), (2, 1), (0, 4), (4, 4)])
 def test_line_ends_are_counted_within_the_data_alone(bounds):
     with pytest.raises(ValueError, match="within the data"):
-        kernel.count_line_ends(b"a\nb", *bounds)
+        native.count_line_ends(b"a\nb", *bounds)
 
 
 @only_compiled
@@ -580,9 +580,9 @@ def test_no_reference_is_lost_or_kept():
         loops.extend_lists({"a": []}, ["a", key, 1.5], [1, 2, 1], [value, big, value, big])
         loops.extend_lists({}, [key, "b"], None, [value, big])
         outcome_of(loops.extend_lists, {}, [key, "b"], [1, 5], [value, big])
-        kernel.lines_of(b"a\n\xc3\xa4\nb")
-        outcome_of(kernel.lines_of, b"a\n\xff\n")
-        outcome_of(kernel.count_line_ends, b"a", 0, 2)
+        native.lines_of(b"a\n\xc3\xa4\nb")
+        outcome_of(native.lines_of, b"a\n\xff\n")
+        outcome_of(native.count_line_ends, b"a", 0, 2)
     del groups, sums
     assert [sys.getrefcount(thing) for thing in (key, value, big)] == held
 
@@ -593,8 +593,8 @@ def test_no_memory_is_kept():
 
     def work():
         for _ in range(200):
-            kernel.lines_of(b"line of text\r\n\xc3\xa4\n" * 10)
-            outcome_of(kernel.lines_of, b"line of text\n\xff" * 10)
+            native.lines_of(b"line of text\r\n\xc3\xa4\n" * 10)
+            outcome_of(native.lines_of, b"line of text\n\xff" * 10)
             assert len([*islice(loops.AsciiLines(b"line of text\n" * 10), 5)]) == 5
             loops.append_pairs({}, [(str(n), n) for n in range(100)])
             loops.add_pairs({}, [(str(n), 1 << 80) for n in range(100)] * 2)
@@ -688,7 +688,7 @@ def test_pairs_are_sorted_by_latin_text_or_left_alone(keys_):
 
 @given(st.lists(st.one_of(keys, values)), st.sampled_from([list, tuple, iter]))
 def test_the_types_of_values(values_, form):
-    assert kernel.kinds_of(form(values_)) == set(map(type, form(values_)))
+    assert native.kinds_of(form(values_)) == set(map(type, form(values_)))
 
 
 @only_compiled
@@ -706,7 +706,7 @@ def test_lists_are_joined():
 def test_freed_memory_is_used_again_without_the_system():
     program = """if True:
         import resource, sys
-        from map_reduce.kernel import compiled
+        from map_reduce.util.native import compiled
         compiled.keep_freed(int(sys.argv[1]))
         for number in range(4):
             if number == 1:
@@ -728,7 +728,7 @@ def test_freed_memory_is_used_again_without_the_system():
 )
 def test_small_objects_are_on_huge_pages_and_their_memory_is_given_back():
     program = """if True:
-        from map_reduce.kernel import compiled
+        from map_reduce.util.native import compiled
 
         def mb_on_huge_pages():
             global areas
@@ -766,7 +766,7 @@ def test_small_objects_are_on_huge_pages_and_their_memory_is_given_back():
 )
 def test_the_free_half_of_a_huge_page_is_given_back_while_the_other_is_in_use():
     program = """if True:
-        from map_reduce.kernel import compiled
+        from map_reduce.util.native import compiled
 
         def counts():
             numbers = dict(line.split() for line in open("/proc/vmstat"))

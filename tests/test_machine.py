@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce import machine
-from map_reduce.machine import MemoryRoom, Room, memory_bytes, processors
+from map_reduce.util import machine
+from map_reduce.util.machine import MemoryRoom, Room, memory_bytes, processors
 
 MIB = 1 << 20
 
@@ -127,7 +127,7 @@ def test_a_group_that_tells_only_its_limit_is_not_watched(groups: Groups) -> Non
 
 LOOKS_AMONG_THREADS = """
 import gc, sys, threading, time
-from map_reduce.machine import frame_of
+from map_reduce.util.machine import frame_of
 
 looks = False
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.ordering import IncomparableError, Ranked, in_order, less, rank, ranks_of
+from map_reduce.util.ordering import IncomparableError, Ranked, in_order, less, rank, ranks_of
 
 NAN = float("nan")
 

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce import kernel
+from map_reduce.util import native
 from map_reduce.workers.keys import PRIMES, hashes_of, partitions_of
 
-loops: Any = kernel.compiled
+loops: Any = native.compiled
 if loops is None:
     pytest.skip("installed without the compiled part", allow_module_level=True)
 

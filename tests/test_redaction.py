@@ -29,7 +29,7 @@ from map_reduce.inputs import stores
 from map_reduce.jobs.history import NEW, History
 from map_reduce.jobs.tasks import encoded
 from map_reduce.messages import PastJob, Progress
-from map_reduce.redaction import mask_arguments, public_name, redact, redact_arguments
+from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
 
 HIDDEN = "c0ffee5ec2e7"
 

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from map_reduce.kernel import compiled
+from map_reduce.util.native import compiled
 
 SCRIPT = """
 import sys
@@ -53,7 +53,7 @@ if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
 
 MODULES_MAX = 90
 """How many modules of this library a small job loads. One that only few jobs need can be loaded
-late: see ``map_reduce/late.py``."""
+late: see ``map_reduce/util/lazy.py``."""
 
 WITH_FILES = """
 import os, re, sys

@@ -20,10 +20,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce import kernel
+from map_reduce.util import native
 from map_reduce.workers.keys import PRIMES
 
-loops: Any = kernel.compiled
+loops: Any = native.compiled
 if loops is None:
     pytest.skip("installed without the compiled part", allow_module_level=True)
 
@@ -292,7 +292,7 @@ def test_a_key_of_the_dict_can_raise_fill_other_dicts_and_trace_memory():
     """The allocator is wrapped meanwhile."""
     script = """if True:
         import tracemalloc
-        from map_reduce.kernel import compiled
+        from map_reduce.util.native import compiled
 
         many = compiled.dump_lists(([*map(str, range(150_000))], [1] * 150_000))
 

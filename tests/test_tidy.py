@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce import cli, errors, liveness
+from map_reduce import cli, errors
+from map_reduce.messages import timeouts
 from map_reduce.messages.base import ClientRequest, Message, NodeRequest, Response
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
@@ -290,9 +291,9 @@ def test_the_times_until_a_node_is_given_up_are_in_one_module():
         for line in path.read_text(encoding="utf-8").splitlines()
         if time.match(line)
     ]
-    assert not found, "put it into map_reduce/liveness.py, with its reason"
-    named = re.findall(r"\b[A-Z]+_[A-Z_]+\b", liveness.__doc__ or "")
-    assert set(named) <= set(vars(liveness))
+    assert not found, "put it into map_reduce/messages/timeouts.py, with its reason"
+    named = re.findall(r"\b[A-Z]+_[A-Z_]+\b", timeouts.__doc__ or "")
+    assert set(named) <= set(vars(timeouts))
 
 
 def names_of_types(node: ast.AST) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler
 
-from map_reduce.web_server import WebServer
+from map_reduce.util.web_server import WebServer
 
 
 class Hello(BaseHTTPRequestHandler):

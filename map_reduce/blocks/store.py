@@ -17,8 +17,6 @@ import msgspec
 
 from map_reduce.blocks.transfer import KEPT_S, Pieces
 from map_reduce.errors import BlockCorruptError, BlockMissingError
-from map_reduce.folders import cannot_keep, copy_file, remove, sync_path
-from map_reduce.late import Log
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.base import json_decoder
 from map_reduce.messages.identifiers import (
@@ -30,6 +28,8 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.messages.names import NamesByJob
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
 

@@ -33,8 +33,6 @@ from map_reduce.client.health import report_of_ring
 from map_reduce.client.saving import place_of
 from map_reduce.client.status import find_job, missed, open_cluster, printable, short
 from map_reduce.client.submission import Submitted
-from map_reduce.columns import json_encoder
-from map_reduce.environment import cluster_file_path
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -44,10 +42,8 @@ from map_reduce.errors import (
     OutputError,
     did_you_mean,
 )
-from map_reduce.formats import check_format, unfit
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ordering import IncomparableError, in_order, is_nan
 from map_reduce.server.access import Access, connect
 from map_reduce.server.discovery import (
     ClusterFile,
@@ -55,6 +51,10 @@ from map_reduce.server.discovery import (
     read_cluster_file,
     write_cluster_file,
 )
+from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.ordering import IncomparableError, in_order, is_nan
+from map_reduce.writers.text import check_format
+from map_reduce.writers.values import json_encoder, unfit
 
 # ------------------------------------------------------------------ jobs
 

@@ -15,7 +15,6 @@ from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import ClusterError
 from map_reduce.inputs.frames import FrameRows
-from map_reduce.late import Late
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -32,6 +31,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.server.access import Access
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
     from map_reduce.client import lasting as lasting_items

@@ -43,8 +43,6 @@ from map_reduce.errors import (
     Unreachable,
     UserCodeError,
 )
-from map_reduce.late import Log
-from map_reduce.liveness import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.messages import (
     ENDED,
     HOLD_S_MAX,
@@ -62,6 +60,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.pickling.results import (
     Broadcast,
     BroadcastDict,
@@ -74,6 +73,7 @@ from map_reduce.pickling.results import (
 from map_reduce.ring.lookup import replica_group
 from map_reduce.server.access import Access
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation, JobReport
@@ -372,7 +372,6 @@ POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
 the time waited so far, within bounds. So a short job ends without delay, and a long one is asked
 rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
 
-
 MISSING_S_MAX = 5.0
 """How long a job waits for nodes before the user is told: one that restarts is back by then."""
 
@@ -630,7 +629,7 @@ class JobHandle(InRing):
             ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
             MapReduceError: others, as :meth:`result` does.
         """
-        from map_reduce.columns import pyarrow, table_of
+        from map_reduce.writers.arrow import pyarrow, table_of
 
         pyarrow()  # fails now if it is missing, not after the job has ended
         results = self.result(timeout_s)
@@ -643,7 +642,7 @@ class JobHandle(InRing):
         them, it has the type ``Int64``.
         """
         table = self.to_arrow(names, timeout_s)
-        from map_reduce.arrays import to_pandas  # needs pyarrow, which is there now
+        from map_reduce.writers.arrow_arrays import to_pandas  # needs pyarrow, which is there now
 
         return to_pandas(table)
 
@@ -704,7 +703,7 @@ class JobHandle(InRing):
             MapReduceError: others, as :meth:`stream` does.
         """
         from map_reduce.client.saving import place_of, save, save_written, warn_of_name
-        from map_reduce.formats import check_format
+        from map_reduce.writers.text import check_format
 
         if format:
             check_format(format)

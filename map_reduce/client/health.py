@@ -23,7 +23,6 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from map_reduce import kernel
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
 from map_reduce.blocks.transfer import ArcHealth, Health, health
@@ -37,8 +36,6 @@ from map_reduce.client.status import (
     tell_as_node,
 )
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
-from map_reduce.folders import folder_inside, make_private
-from map_reduce.machine import memory_bytes
 from map_reduce.messages import (
     ENDED,
     AcceptNodes,
@@ -70,6 +67,9 @@ from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.peers import perform
 from map_reduce.transport.wire import WARN_DAYS, Role
 from map_reduce.tuples import NamedTuple
+from map_reduce.util import native
+from map_reduce.util.fs import folder_inside, make_private
+from map_reduce.util.machine import memory_bytes
 
 # ----------------------------------------------------------------------
 # Describe a ring from outside: its members, its problems, and its copies.
@@ -582,7 +582,7 @@ def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
 
 def _machine(certs: Path | None) -> Iterator[Line]:
     yield Line(f"map-reduce {VERSION}, Python {platform.python_version()}")
-    if kernel.compiled is None:  # it is optional, so this is no problem
+    if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"

@@ -40,7 +40,6 @@ from map_reduce.client.status import (
     printable,
     whole_id,
 )
-from map_reduce.environment import ADDRESS_VARIABLE, history_folder, state_folder
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -51,7 +50,6 @@ from map_reduce.errors import (
     NoNodeError,
     ProtocolError,
 )
-from map_reduce.folders import make_private
 from map_reduce.job import Job
 from map_reduce.jobs.history import History, redacted
 from map_reduce.jobs.tasks import past_job_of
@@ -73,10 +71,12 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.pickling import HERE
-from map_reduce.redaction import mask_arguments, redact_links
 from map_reduce.server.access import Access
 from map_reduce.server.configs import NodeConfig
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder, state_folder
+from map_reduce.util.fs import make_private
+from map_reduce.util.redaction import mask_arguments, redact_links
 
 JOBS_MAX = 50
 """Jobs whose functions are kept."""

@@ -63,7 +63,6 @@ from map_reduce.errors import (
 )
 from map_reduce.files import INPUT_FORMATS, Files
 from map_reduce.inputs.frames import FrameRows, is_frame, unfinished
-from map_reduce.late import Late
 from map_reduce.messages import (
     BlockRef,
     FileText,
@@ -74,7 +73,8 @@ from map_reduce.messages import (
     UnreadFile,
     size_bytes_of,
 )
-from map_reduce.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
+from map_reduce.util.lazy import Late
+from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 
 if TYPE_CHECKING:
     import glob
@@ -263,8 +263,6 @@ class RingInput(msgspec.Struct, frozen=True):
 
 
 AnyInput = ItemInput | FileInput | RingInput
-
-
 FLAGS_OF_INPUTS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
 
 

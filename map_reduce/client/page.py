@@ -41,7 +41,6 @@ from map_reduce.client.history import (
 from map_reduce.client.progress import JobProgress, Unrepeated, task_of
 from map_reduce.client.status import latest_of, lines_of, missed, open_cluster
 from map_reduce.dashboard import PageServer, Shown
-from map_reduce.environment import ADDRESS_VARIABLE, scripts_folder, state_folder
 from map_reduce.errors import ClusterError, ConfigError, JobLostError, NoNodeError
 from map_reduce.messages import (
     ENDED,
@@ -65,6 +64,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.server.access import Access
 from map_reduce.server.showing import JobPrints, ScriptJob, ScriptJobs, command_here, look
+from map_reduce.util.environment import ADDRESS_VARIABLE, scripts_folder, state_folder
 
 # ----------------------------------------------------------------------
 # Turn messages about jobs and rings into plain values for the page's JSON. These functions only

@@ -24,19 +24,17 @@ from itertools import groupby, islice
 from typing import Any, TextIO
 
 from map_reduce.errors import MapReduceError, shortened, shown
-from map_reduce.late import Log
 from map_reduce.messages import ENDED, JobStatus, Progress, WrittenLine
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
-
 
 MAP_SHARE = 0.75
 """The share of a job's work that counts as done when all map tasks are done."""
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
-
 
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the

@@ -26,8 +26,8 @@ from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import InputError, InputTypeError
 from map_reduce.inputs.frames import FrameRows
 from map_reduce.jobs.ledger import PARTITION_INPUT_BYTES
-from map_reduce.late import Late
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
+from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
     from map_reduce.client import text as text_files

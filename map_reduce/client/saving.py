@@ -24,14 +24,15 @@ from map_reduce.client.handle import ResultPairs, fetch_result
 from map_reduce.client.inputs import encoded_options, local_path, warn
 from map_reduce.client.shipping import unpickle_next
 from map_reduce.errors import InputError, MapReduceError, OutputError
-from map_reduce.formats import encoded, line_of, packer, split_format, unfit
 from map_reduce.inputs.files import broken_address, is_address
-from map_reduce.late import Late, Log
 from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
-from map_reduce.redaction import redact_address
 from map_reduce.server.access import Access
+from map_reduce.util.lazy import Late, Log
+from map_reduce.util.redaction import redact_address
+from map_reduce.writers.text import line_of, packer, split_format
+from map_reduce.writers.values import encoded, unfit
 
 if TYPE_CHECKING:
     import shutil
@@ -624,7 +625,10 @@ def _pack(path: Path, packing: str) -> None:
 
 
 def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.columns import table_of, write_parquet  # few jobs write Parquet
+    from map_reduce.writers.arrow import (
+        table_of,  # few jobs write Parquet
+        write_parquet,  # few jobs write Parquet
+    )
 
     def tables(path: Path) -> Iterator[Any]:
         with open(path, "rb") as file:
@@ -643,7 +647,7 @@ def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
 
 
 def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.columns import align
+    from map_reduce.writers.arrow import align
 
     align([path for _, path in written])
     return written

@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from map_reduce._version import PYTHON
-from map_reduce.environment import ADDRESS_VARIABLE, may_know_a_cluster
 from map_reduce.server import embedded
+from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from pathlib import Path
     from typing import Any, TextIO
@@ -463,7 +463,7 @@ def _embed(slots: int | None) -> tuple[Access, int]:
     """Start a node in this process; also return its number of workers."""
     begun = embedded.begin()
     try:
-        from map_reduce.machine import not_collecting
+        from map_reduce.util.machine import not_collecting
 
         with not_collecting():  # most of it is imports, while workers start
             from map_reduce.frozen import replace
@@ -521,7 +521,7 @@ def _is_a_task() -> bool:
 def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
     # Imported here because an embedded node needs no network.
     from map_reduce.errors import ClusterError
-    from map_reduce.machine import not_collecting
+    from map_reduce.util.machine import not_collecting
 
     with not_collecting():  # most of it is imports
         from map_reduce.server.access import connect_found

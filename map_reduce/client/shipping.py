@@ -44,15 +44,12 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO
 
-from map_reduce import environment
 from map_reduce.client import sources
 from map_reduce.client.sources import ModuleSources, inner_code, names_in
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, InputTypeError, shortened, shown
 from map_reduce.inputs.frames import FrameRows
 from map_reduce.job import Job
-from map_reduce.kernel import compiled
-from map_reduce.late import Late
 from map_reduce.pickling import (
     PROTOCOL,
     DataPickler,
@@ -68,8 +65,11 @@ from map_reduce.pickling import (
 from map_reduce.pickling.changes import DELETED, change_of, has_plain_state
 from map_reduce.pickling.objects import MAINS, THIS_LIBRARY, is_own, unwrapped
 from map_reduce.pickling.pickler import BY_VALUE, Reference, annotations_of, owner_of
+from map_reduce.util import environment
+from map_reduce.util.lazy import Late
+from map_reduce.util.native import compiled
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import inspect
 

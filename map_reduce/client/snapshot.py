@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from map_reduce.client.sources import inner_code, names_in
-from map_reduce.late import Late
 from map_reduce.pickling import markers, objects, state, unsent
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
 from map_reduce.pickling.functions import is_sent_by_value, place_of
@@ -25,8 +24,9 @@ from map_reduce.pickling.objects import MAINS, is_own
 from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replaced_original
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
@@ -42,7 +42,6 @@ TABLE_ENTRIES = 10_000
 ATOM_BYTES_MAX = 4096
 LARGE_BYTES = 16 << 20
 """Of a larger value that no function names, only a digest is sent."""
-
 
 _PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 

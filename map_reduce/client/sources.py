@@ -28,9 +28,6 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce import environment
-from map_reduce.late import Late
-from map_reduce.machine import frame_of
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling import STREAM_PATHS, rebuild
 from map_reduce.pickling.arrival import FUTURE_FLAGS, ModuleSource
@@ -46,8 +43,11 @@ from map_reduce.pickling.objects import (
 )
 from map_reduce.pickling.pickler import Reference, dispatched_by, owner_of
 from map_reduce.tuples import NamedTuple
+from map_reduce.util import environment
+from map_reduce.util.lazy import Late
+from map_reduce.util.machine import frame_of
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import inspect
 else:
@@ -355,7 +355,6 @@ def slow_imports(functions: bytes) -> bytes:
 FEW_MODULES, MANY_MODULES = 20, 700
 """Importing fewer modules takes no time; importing many takes seconds."""
 _ANYWAY = sys.stdlib_module_names | NEEDED_BY_IT | {THIS_LIBRARY, "cffi", "_cffi_backend"}
-
 
 # ----------------------------------------------------------------------
 # Find what a script has changed in installed packages.
@@ -688,7 +687,6 @@ _BUILTINS = {
     )
 }
 """Those that Python has by itself."""
-
 
 _REGISTRIES = {
     "copyreg": (("copyreg", "dispatch_table"),),
@@ -1076,7 +1074,6 @@ _SHIFTS = {
     if name in opcode.opmap
 }
 """By how many bits the argument is shifted that is the number of a name."""
-
 
 _KEY_OPERATIONS_MAX = 40
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.client.explain import JobReport
-from map_reduce.environment import cluster_file_path
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -38,6 +37,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.server.access import Access, connect_found
 from map_reduce.server.discovery import find_cluster, remove_cluster_file
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.environment import cluster_file_path
 
 STOP_S_MAX = 30.0
 """Nodes that store data first hand over as much as they can."""

@@ -51,8 +51,6 @@ from map_reduce.errors import (
 )
 from map_reduce.job import Job, Options
 from map_reduce.jobs.ledger import partitions_for
-from map_reduce.late import Log
-from map_reduce.liveness import ACCEPT_S_MAX
 from map_reduce.messages import (
     HOLD_S_MAX,
     SPEC_BYTES_MAX,
@@ -75,17 +73,17 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.paxos import Birth, Record, may_become_quorum
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.server.access import Access, Hearing
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
     from map_reduce.client.samples import SampleInput
 
 log = Log(__name__)
-
-
 POLL_S = 0.0005
 POLL_S_MAX = 0.25
 """After this wait, the client asks the record's members."""

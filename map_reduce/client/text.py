@@ -52,9 +52,9 @@ from map_reduce.inputs.rows import (
     lines_backwards,
     look,
 )
-from map_reduce.late import Log
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.server.configs import processors
+from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
     from map_reduce.inputs.stores import StoreFile

@@ -28,7 +28,7 @@ from urllib.parse import urlsplit
 
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.tuples import NamedTuple
-from map_reduce.web_server import WebServer
+from map_reduce.util.web_server import WebServer
 
 # All addresses are relative, and all requests are plain and answered at once. So a proxy can
 # serve the page under any path.
@@ -50,7 +50,6 @@ from map_reduce.web_server import WebServer
 
 
 log = logging.getLogger(__name__)
-
 
 # ------------------------------------------------------------------ answers for all pages
 

@@ -33,7 +33,6 @@ from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines import Engine, EngineCall, ExecutorEngine, Returned, Slice, host
 from map_reduce.engines.search import Search, Sites
 from map_reduce.errors import ClusterError, ConfigError, Refused
-from map_reduce.folders import Scratch
 from map_reduce.messages import (
     BlockItems,
     BlockText,
@@ -55,6 +54,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.embedded import embed_with
 from map_reduce.server.worker_pool import Elsewhere, Workplace
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.fs import Scratch
 from map_reduce.workers.port import Assignment, matches
 
 GATHER_S = 0.003
@@ -63,8 +63,6 @@ GATHER_S_MAX = 0.03
 
 JOIN_WAIT_S = 10.0
 LOOK_S_MAX = 60.0
-
-
 _log = logging.getLogger(__name__)
 
 

@@ -22,8 +22,8 @@ from map_reduce.inputs.patterns import PathPattern, without_temporary
 from map_reduce.inputs.stores import FolderError, RemoteStore, StoredFile, WebStore, store_of
 from map_reduce.inputs.web_listing import path_below, with_credentials
 from map_reduce.messages.work import Storage
-from map_reduce.redaction import redact_address
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.redaction import redact_address
 
 AT_ONCE = 16
 """How many files or folders are looked up at the same time."""

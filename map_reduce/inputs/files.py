@@ -26,11 +26,11 @@ from map_reduce.errors import (
     InputUnreadableError,
     MapReduceError,
 )
-from map_reduce.formats import zstd
 from map_reduce.inputs.rows import LOOK_BYTES, LineEnds, Lines, PieceAt, begin, kind_of, line_ends
 from map_reduce.messages.work import FileText, FileTexts, TextFormat
-from map_reduce.redaction import redact_argument
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.redaction import redact_argument
+from map_reduce.writers.text import zstd
 
 if TYPE_CHECKING:
     from map_reduce.inputs.stores import StoreFile
@@ -402,7 +402,6 @@ def _is_wanted(name: str) -> bool:
 
 
 _ARCHIVES: dict[str, Callable[[Any, str], Iterator[tuple[str, Any]]]] = {"zip": _zip, "tar": _tar}
-
 
 # ------------------------------------------------------------------ files
 

@@ -31,9 +31,9 @@ from map_reduce.errors import (
     InputUnreadableError,
     shortened,
 )
-from map_reduce.kernel import count_line_ends, lines_of, split_lines
 from map_reduce.messages.work import Rows, TextFormat
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import count_line_ends, lines_of, split_lines
 
 # ------------------------------------------------------------------ line ends in each encoding
 

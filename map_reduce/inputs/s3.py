@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.redaction import S3_SCHEMES
+from map_reduce.util.redaction import S3_SCHEMES
 
 VERSION_MARK = "?versionId="
 LITERAL_KEYS = "literal_keys"

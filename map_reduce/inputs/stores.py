@@ -8,7 +8,7 @@ A file is identified by its size and a mark: a checksum of its ETag, or of simil
 store. Both are recorded at submission, and compared after each read.
 
 Addresses and options can contain credentials. So all messages go through
-:mod:`map_reduce.redaction`, and errors are raised without fsspec's errors as their cause.
+:mod:`map_reduce.util.redaction`, and errors are raised without fsspec's errors as their cause.
 
 **Hadoop** has three clients: the package hdfs-native, which needs no Java; Hadoop's own library, by
 pyarrow; and Hadoop's web interface. fsspec has a class for each. But these take a ``?`` or ``#``
@@ -48,18 +48,16 @@ from map_reduce.inputs.files import OpenFile, changed
 from map_reduce.inputs.rows import kind_of
 from map_reduce.inputs.web_listing import PageLinks, links_of
 from map_reduce.messages.work import FileText, Rows, Storage, TextFormat
-from map_reduce.redaction import (
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.redaction import (
     S3_SCHEMES,
     WEB_SCHEMES,
     redact_address,
     redact_store_error,
     split_address,
 )
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
-
-
 NATIVE = ("hdfs", "viewfs")
 SCHEMES = (*NATIVE, "webhdfs")
 

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.inputs import table_logs
-from map_reduce.redaction import redact_argument
+from map_reduce.util.redaction import redact_argument
 
 MAGIC = (b"PAR1", b"ARROW1")
 MAGIC_BYTES = max(map(len, MAGIC))

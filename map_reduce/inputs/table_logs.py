@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 from urllib.parse import unquote
 
-from map_reduce.redaction import WEB_SCHEMES
+from map_reduce.util.redaction import WEB_SCHEMES
 
 ListFolders = Callable[[list[str]], Iterable[Sequence[str] | None]]
 """Returns the names in each folder, or None if there is no such folder."""

@@ -72,8 +72,6 @@ from map_reduce.jobs.surroundings import (
     StoreBlock,
     in_one,
 )
-from map_reduce.late import Log
-from map_reduce.liveness import INQUIRE_S, TASKS_SILENT_S
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -121,15 +119,15 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
 from map_reduce.ring.lookup import CHOICES
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import AnswerHeard, answer_each
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 from map_reduce.workers.port import Assignment, LocalInput, Made, WorkerPool
 
 log = Log(__name__)
-
-
 SIGNS_AT_ONCE_MAX = 50
 SIGNS_PER_S_MAX = 200
 """If a node works for more jobs than that, it sends each master fewer signs of life,"""

@@ -33,7 +33,6 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.folders import remove
 from map_reduce.jobs.surroundings import Steps, in_one
 from map_reduce.messages import (
     RANGES_MAX,
@@ -57,6 +56,7 @@ from map_reduce.messages.identifiers import PIECE_BYTES, Address
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.fs import remove
 from map_reduce.workers.port import LocalInput, LocalSource
 
 # ----------------------------------------------------------------------

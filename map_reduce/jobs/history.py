@@ -40,7 +40,6 @@ from map_reduce.jobs.tasks import (
     news_from,
     past_job_of,
 )
-from map_reduce.late import Log
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     GetPastJobs,
@@ -55,9 +54,10 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Member
-from map_reduce.redaction import redact, redact_links
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import has_started
+from map_reduce.util.lazy import Log
+from map_reduce.util.redaction import redact, redact_links
 
 log = Log(__name__)
 

@@ -487,7 +487,6 @@ def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:
 PlaceInJob = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
 
-
 STACKS_HEARD_MAX = 5000
 """Limits the profile of a job, and so its master's memory."""
 

@@ -87,8 +87,6 @@ from map_reduce.jobs.tasks import (
     parts_from,
     past_job,
 )
-from map_reduce.late import Log
-from map_reduce.liveness import RENEWALS_PER_LEASE
 from map_reduce.messages import (
     CUT_OFF,
     SPEC_BYTES_MAX,
@@ -125,6 +123,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.paxos import (
     Birth,
     ChangeRecord,
@@ -140,10 +139,9 @@ from map_reduce.records.paxos import (
     taken_over,
 )
 from map_reduce.transport import Clock
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
-
-
 T = TypeVar("T")
 P = ParamSpec("P")
 

@@ -65,8 +65,6 @@ from map_reduce.jobs.tasks import (
     parts_from,
     past_of_record,
 )
-from map_reduce.late import Log
-from map_reduce.liveness import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
@@ -93,6 +91,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
+from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.paxos import (
     Birth,
     ChangeRecord,
@@ -102,6 +101,7 @@ from map_reduce.records.paxos import (
     Record,
     remarked,
 )
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
 

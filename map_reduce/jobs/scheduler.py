@@ -112,7 +112,6 @@ from map_reduce.jobs.tasks import (
     after,
     still_pending,
 )
-from map_reduce.liveness import NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -134,6 +133,7 @@ from map_reduce.messages import (
     path_of,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages.work import HEAVY_S
 
 NOTHING = Pending()

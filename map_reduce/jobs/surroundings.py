@@ -36,8 +36,6 @@ import msgspec
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.jobs.scheduler import JobScheduler
 from map_reduce.jobs.tasks import NodeSlots
-from map_reduce.late import Log
-from map_reduce.liveness import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 from map_reduce.messages import (
     ENDED,
     BlockRef,
@@ -55,16 +53,16 @@ from map_reduce.messages import (
     PastJob,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 from map_reduce.records.paxos import FindOwners, RecordWish
 from map_reduce.ring.lookup import replica_group, survey
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import AnswerHeard, Peers, perform
 from map_reduce.transport.threads import run_guarded
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
-
-
 T = TypeVar("T")
 
 

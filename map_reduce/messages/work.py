@@ -258,18 +258,14 @@ def size_bytes_of(split: Split) -> int:
 COUNTERS_MAX = 100
 """Most counters of a job."""
 
-
 COUNT_MAX = 1 << 62
 """Largest absolute value of a counter; it fits into a message with a margin."""
-
 
 STACKS_MAX = 200
 """Most stacks of a profile: those that took the most time."""
 
-
 BAD_RECORDS_KEPT_MAX = 100
 """Records left out that an attempt or a job keeps for inspection; all are counted."""
-
 
 DOUBTFUL_MAX = 200_000
 """Most doubtful records of a task: their identifiers must fit into a message."""
@@ -408,7 +404,6 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
 
 HEAVY_S = 0.001
 """A record that takes less than this on average is not heavy."""
-
 
 SAMPLE_SPLITS_MAX = 64
 SAMPLE_RANGES_MAX = 4096

@@ -58,7 +58,7 @@ from map_reduce.mrjob.tasks import (
     unbundled,
     uri_of,
 )
-from map_reduce.redaction import public_name
+from map_reduce.util.redaction import public_name
 
 if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
@@ -66,8 +66,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
-
-
 PART = "part-00000"
 STANDARD_INPUT = "/dev/stdin"
 CHUNK_BYTES = 1 << 16

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from map_reduce.pickling.rebuild import HERE
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from typing import Any
 

@@ -34,13 +34,13 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from map_reduce import environment
-from map_reduce.late import Late
 from map_reduce.pickling import changes, markers, rebuild
 from map_reduce.pickling.rebuild import HERE, Problem
 from map_reduce.tuples import NamedTuple
+from map_reduce.util import environment
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
@@ -86,7 +86,7 @@ class Cargo(NamedTuple):
     """Pickled dicts of the script's globals, if its functions look them up by name."""
     variables: Mapping[str, str | None] = {}
     is_private: bool = False
-    """Whether ``variables`` are the whole environment; see ``environment.py``."""
+    """Whether ``variables`` are the whole environment; see ``util/environment.py``."""
     installed: Mapping[str, Mapping[str, Any]] = {}
     """Changes of installed modules."""
     state: Any = None

@@ -29,15 +29,15 @@ from functools import partial
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from map_reduce.environment import import_path
 from map_reduce.errors import FunctionError
-from map_reduce.late import Late
-from map_reduce.machine import allow_open_files
 from map_reduce.pickling import PROTOCOL
 from map_reduce.pickling.objects import is_own
 from map_reduce.pickling.rebuild import HERE
+from map_reduce.util.environment import import_path
+from map_reduce.util.lazy import Late
+from map_reduce.util.machine import allow_open_files
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import logging
 

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from map_reduce.late import Late
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:

@@ -48,10 +48,10 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce import errors
-from map_reduce.late import Late
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import inspect
 

@@ -25,7 +25,6 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.late import Late
 from map_reduce.pickling import PROTOCOL, markers, objects, rebuild
 from map_reduce.pickling.functions import (
     globals_of,
@@ -35,6 +34,7 @@ from map_reduce.pickling.functions import (
 )
 from map_reduce.pickling.objects import MAINS, is_own, is_put_together, reduced
 from map_reduce.pickling.results import Broadcast
+from map_reduce.util.lazy import Late
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery

@@ -24,11 +24,11 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from map_reduce.late import Late
 from map_reduce.pickling import objects
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
@@ -144,7 +144,6 @@ def _is_of_environment(error: KeyError) -> bool:
 
 
 HERE = Here()
-
 
 # ------------------------------------------------------------------ making objects
 

@@ -21,14 +21,14 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.late import Late
 from map_reduce.pickling import PROTOCOL, markers, objects, state, unsent
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.rebuild import HERE
 from map_reduce.pickling.state import KEEP, ModulesState, ObjectNode, PieceReference
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 

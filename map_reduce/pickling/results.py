@@ -16,8 +16,8 @@ from functools import cache
 from typing import Any, BinaryIO
 
 from map_reduce.errors import BadKeyError, UserCodeError
-from map_reduce.kernel import compiled
-from map_reduce.machine import not_collecting
+from map_reduce.util.machine import not_collecting
+from map_reduce.util.native import compiled
 
 Lists = tuple[list[Any], list[Any]]
 """Keys, and the result for each key."""

@@ -12,10 +12,10 @@ import types
 from typing import Any, NoReturn
 
 from map_reduce.errors import FunctionError
-from map_reduce.late import Late
 from map_reduce.pickling.markers import ATOMS
+from map_reduce.util.lazy import Late
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import inspect
 else:

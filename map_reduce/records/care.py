@@ -51,7 +51,6 @@ from typing import Protocol
 import msgspec
 
 from map_reduce.errors import ClusterError, Refused
-from map_reduce.liveness import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
 from map_reduce.messages import Message, names
 from map_reduce.messages.blocks import (
     Config,
@@ -62,6 +61,7 @@ from map_reduce.messages.blocks import (
     Replica,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.timeouts import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
 from map_reduce.records.paxos import (
     FORGET_INTERVAL_S,
     FindOwners,
@@ -84,7 +84,6 @@ from map_reduce.transport.peers import perform
 from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
-
 
 # ------------------------------------------------------------------ from outside the ring
 

@@ -27,11 +27,11 @@ from struct import Struct
 import msgspec
 
 from map_reduce.errors import ConfigError
-from map_reduce.folders import File, Folder, OsFolder, cannot_keep
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.records.paxos import Held
 from map_reduce.records.service import new_identity
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.fs import File, Folder, OsFolder, cannot_keep
 
 log = logging.getLogger(__name__)
 

@@ -889,7 +889,6 @@ class BackOff(NamedTuple):
 
 RecordProcedure = Generator[AskAll | BackOff, Replies, T]
 
-
 # ----------------------------------------------------------------------
 # Decide which master can write for a job, and how a new master takes over.
 #

@@ -40,7 +40,6 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.late import Log
 from map_reduce.messages import Message, No, names
 from map_reduce.messages.blocks import (
     AcceptRecord,
@@ -73,6 +72,7 @@ from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Clock, Posted
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LaneCall, Lanes
+from map_reduce.util.lazy import Log
 
 # ----------------------------------------------------------------------
 # The store that keeps a node's records: its interface, and one in memory.

@@ -11,8 +11,8 @@ from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import FunctionError, shown
-from map_reduce.ordering import PLAIN, IncomparableError, by_rank, in_order, is_nan, is_nothing
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.ordering import PLAIN, IncomparableError, by_rank, in_order, is_nan, is_nothing
 
 if TYPE_CHECKING:
     from fractions import Fraction

@@ -65,7 +65,6 @@ from heapq import nsmallest
 from itertools import islice
 
 from map_reduce.errors import ClusterError, NotListening
-from map_reduce.liveness import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 from map_reduce.messages import (
     Account,
     Accounts,
@@ -98,6 +97,7 @@ from map_reduce.messages.identifiers import (
     distance,
     in_arc,
 )
+from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 from map_reduce.ring.lookup import find_place, lookup
 from map_reduce.ring.view import MEMBERS_MAX, Detector, MembershipView
 from map_reduce.transport import Ask, Procedure, T, translated
@@ -573,7 +573,6 @@ SUSPECTS_MAX = 8
 
 INQUIRIES_MAX = 6
 """Members that one round asks about suspects, in total."""
-
 
 _NAMES_ITSELF = (Pong, Neighbours)
 """Answers that name the member that gave them."""

@@ -38,7 +38,9 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.liveness import (
+from map_reduce.messages import Account, Sighting
+from map_reduce.messages.identifiers import RING_BITS, Address, Identifier, Member, distance
+from map_reduce.messages.timeouts import (
     CLEAN_ROUNDS,
     CONFIRMATIONS,
     FAILURES_MIN,
@@ -49,8 +51,6 @@ from map_reduce.liveness import (
     SILENT_AFTER_S,
     UNCONFIRMED_FACTOR,
 )
-from map_reduce.messages import Account, Sighting
-from map_reduce.messages.identifiers import RING_BITS, Address, Identifier, Member, distance
 from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
@@ -121,7 +121,7 @@ class Detector:
         dead_after_s: how long a member's connections must have been refused, at least.
         silence_s: how long a member must have been silent, at least.
         failures_min: how many requests in a row must have failed, at least.
-        confirmations: number of other members that must confirm a death; see ``liveness.py``.
+        confirmations: number of other members that must confirm a death; see ``messages/timeouts.py``.
         pause_s_max: a longer gap between two signs that this process runs is a pause. It must
             exceed the longest quiet time in normal running: the interval of ticks plus one timeout.
         others: returns the other members of the ring that are known and not believed dead.

@@ -20,16 +20,16 @@ from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.errors import ClusterError, NoNodeError, Unreachable
 from map_reduce.frozen import fields
-from map_reduce.late import Log
-from map_reduce.liveness import CLUSTER_SILENT_S
 from map_reduce.messages import Cluster, Done, GetCluster, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup, survey
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.transport import Posted, Transport
 from map_reduce.transport.peers import AnswerTimes, Peers, perform
 from map_reduce.transport.threads import MonotonicClock, is_ip_address
+from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.messages import WrittenLine

@@ -14,11 +14,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from map_reduce import machine
 from map_reduce.errors import ConfigError
 from map_reduce.frozen import dataclass, field, fields
-from map_reduce.liveness import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
+from map_reduce.util import machine
 
 REQUEST_TIMEOUT = 0.5
 """Longest time of a control request in seconds (``MR_REQUEST_TIMEOUT``)."""

@@ -21,11 +21,16 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.environment import ADDRESS_VARIABLE, FILE_VARIABLE, cluster_file_path, state_folder
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
+from map_reduce.util.environment import (
+    ADDRESS_VARIABLE,
+    FILE_VARIABLE,
+    cluster_file_path,
+    state_folder,
+)
 
 
 class ClusterFile(msgspec.Struct, frozen=True):

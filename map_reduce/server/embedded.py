@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from map_reduce.workers.beginning import HAS_TEMPLATES, Beginning, environment_for, inherited
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.server.access import Access
     from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 HOST, PORT = "embedded", 1
 """The host name shows in error messages that the node is embedded. Nothing listens there."""
-
 
 DECIDE_THE_START = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
 """Settings that change how workers are started."""

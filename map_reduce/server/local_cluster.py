@@ -19,9 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from map_reduce.environment import FILE_VARIABLE, cluster_file_path
 from map_reduce.errors import ConfigError, NoNodeError
-from map_reduce.folders import remove_abandoned
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.invariants import census, is_ideal
 from map_reduce.server.access import connect
@@ -38,10 +36,10 @@ from map_reduce.server.discovery import (
 )
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.environment import FILE_VARIABLE, cluster_file_path
+from map_reduce.util.fs import remove_abandoned
 
 log = logging.getLogger(__name__)
-
-
 WHOLE_POLL_S = 0.05
 
 

@@ -29,7 +29,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.health import Vitals
 from map_reduce.transport.threads import Threads
 from map_reduce.tuples import NamedTuple
-from map_reduce.web_server import WebServer
+from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
 

@@ -15,9 +15,9 @@ from map_reduce.blocks.repair import Repair, RepairPace
 from map_reduce.blocks.store import BlockStore, DiskEndedJobs, DiskRoom
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.jobs.surroundings import Directory
-from map_reduce.liveness import pause_s_max
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.records.care import RecordCare
 from map_reduce.records.paxos import grant
 from map_reduce.records.service import OwnReplica, Records

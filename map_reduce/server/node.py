@@ -43,7 +43,6 @@ from map_reduce.blocks.store import (
     delete_leftovers,
 )
 from map_reduce.blocks.transfer import Deletions, UseDisk
-from map_reduce.environment import history_folder
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -52,7 +51,6 @@ from map_reduce.errors import (
     NoNodeError,
     Refused,
 )
-from map_reduce.folders import Scratch, folder_inside, make_private
 from map_reduce.frozen import replace
 from map_reduce.jobs.attempts import Attempts, TaskOutputs, WorkDone
 from map_reduce.jobs.fetching import Fetcher, Links, answers_about_map_outputs
@@ -77,8 +75,6 @@ from map_reduce.jobs.surroundings import (
     inquire,
 )
 from map_reduce.jobs.tasks import NodeSlots, past_of_record
-from map_reduce.late import Log
-from map_reduce.liveness import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.messages import (
     AcceptNodes,
     AdoptJob,
@@ -137,6 +133,7 @@ from map_reduce.messages.blocks import (
     PrepareRecord,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.paxos import FORGET_INTERVAL_S, grant
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
 from map_reduce.server.access import first_answer
@@ -147,6 +144,9 @@ from map_reduce.transport import Transport
 from map_reduce.transport.peers import Lateness, Peers, Post, answer_each, perform
 from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock, Threads
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.environment import history_folder
+from map_reduce.util.fs import Scratch, folder_inside, make_private
+from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import Repair

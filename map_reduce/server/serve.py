@@ -15,7 +15,6 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from map_reduce.machine import allow_open_files, memory_bytes, signal_at_end
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
 from map_reduce.server.discovery import credentials
@@ -23,6 +22,7 @@ from map_reduce.server.founding import AUTO, all_behind, await_name, own_address
 from map_reduce.server.node import Node
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_end
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer

@@ -23,10 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.environment import scripts_folder
 from map_reduce.jobs.attempts import TaskOutputs
-from map_reduce.late import Log
-from map_reduce.liveness import SHOWN_S_MAX
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -39,7 +36,10 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.redaction import redact_arguments
+from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.util.environment import scripts_folder
+from map_reduce.util.lazy import Log
+from map_reduce.util.redaction import redact_arguments
 
 log = Log(__name__)
 
@@ -56,7 +56,6 @@ PLAIN = frozenset(one for one in map(chr, range(128)) if one.isalnum() or one in
 COMMAND_MAX = 2000
 JOBS_MAX = 20
 """The latest jobs of a script."""
-
 
 LINES_MAX = 500
 LINE_MAX = 1000

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from map_reduce.folders import Scratch, make_private
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.fs import Scratch, make_private
 from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
 from map_reduce.workers.reserve import Births
 

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.errors import MapReduceError
-from map_reduce.flags import StoreOnce
 from map_reduce.testing.chaos import (
     SETTINGS,
     records_under_chaos,
@@ -15,6 +14,7 @@ from map_reduce.testing.chaos import (
     start_while_the_seed_dies,
 )
 from map_reduce.testing.cluster import ChaosCluster
+from map_reduce.util.arguments import StoreOnce
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

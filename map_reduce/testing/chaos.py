@@ -46,7 +46,6 @@ from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
 
-
 LOSSES_MAX = 2
 """The most nodes that lose their blocks before copies are made again."""
 

@@ -23,12 +23,12 @@ from pathlib import Path
 from map_reduce.client.health import RingReport, report_of_ring, report_text
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, NoNodeError
-from map_reduce.folders import remove_abandoned
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.access import Access, connect
 from map_reduce.server.discovery import credentials
 from map_reduce.server.local_cluster import NodeLaunch, NodeProcess, end_all
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.fs import remove_abandoned
 
 FOLDER_PREFIX = "map-reduce-chaos-"
 LOG_LINES = 10

@@ -41,11 +41,11 @@ from map_reduce.errors import MapReduceError, shortened
 from map_reduce.files import Files
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.messages import InlineItems
-from map_reduce.ordering import in_order
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.testing.simulated import JobPlan, JobVerdict, UserWork, carry_out, draw_plan, shrink
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.ordering import in_order
 
 
 def sequential(

@@ -70,7 +70,6 @@ from map_reduce.jobs.surroundings import (
     inquire,
 )
 from map_reduce.jobs.tasks import JobEnd, JobState, NodeSlots, decode_parts
-from map_reduce.liveness import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.messages import (
     OVER,
     Answer,
@@ -112,6 +111,7 @@ from map_reduce.messages.blocks import (
     ReplicaIs,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,

@@ -350,8 +350,6 @@ CALL_NAMES_BYTES_MAX = 64
 
 OBJECT_ID = "map_reduce"
 METHOD = "rpc"
-
-
 RESULT_HEAD, GREETING_HEAD = b"b", b"h"
 
 

@@ -52,8 +52,6 @@ from map_reduce.transport.wire import WARN_DAYS, Caller, Role, plain_host
 from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger("map_reduce.transport")
-
-
 AUTHORITIES_NAME = "authorities.pem"
 CERTIFICATE_NAME = "certificate.pem"
 KEY_NAME = "key.pem"
@@ -413,7 +411,6 @@ NONCE_CHARACTERS = 32
 
 PYRO4_TAG = b"PYRO"
 """The first bytes of each frame. A TLS handshake begins with another byte."""
-
 
 _BY_TOKEN = Caller(Role.NODE, "of this user")
 

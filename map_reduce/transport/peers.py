@@ -40,19 +40,18 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.late import Log
 from map_reduce.messages import BULK, HELD, Answer, Answers, Message, No, Request, WrongCluster
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Clock, Handler, Posted, Transport, refusal
 from map_reduce.transport.threads import Threads, run_guarded
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Log
 
 A = TypeVar("A", bound=Message)
 B = TypeVar("B", bound=Message)
 C = TypeVar("C", bound=Message)
 E = TypeVar("E")
 T = TypeVar("T")
-
 
 _LONG: tuple[type[Message], ...] = (*BULK, *HELD)
 """The time for their answers does not show how busy a node is."""
@@ -432,7 +431,6 @@ class Undisturbed:
 undisturbed = Undisturbed()
 """The only instance, because a process has one main thread."""
 
-
 # ----------------------------------------------------------------------
 # Send small requests to peers in batches: orders to nodes, and reports to masters.
 #
@@ -467,8 +465,6 @@ undisturbed = Undisturbed()
 
 
 log = Log(__name__)
-
-
 P = TypeVar("P", bound=Hashable)
 
 

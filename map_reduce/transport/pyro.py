@@ -89,9 +89,9 @@ from map_reduce.errors import (
     ProtocolError,
     Unreachable,
 )
-from map_reduce.liveness import SIGN_OF_LIFE_S
 from map_reduce.messages import BULK, HELD, Message, Request
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold, wire
 from map_reduce.transport.channel import (
     METHOD,
@@ -121,8 +121,6 @@ from map_reduce.transport.threads import Resolver, is_own_address
 from map_reduce.transport.wire import AwaitRequest, Caller, answer, hold_of
 
 log = logging.getLogger("map_reduce.transport")
-
-
 ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file descriptors
 WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
 LEAVING_MAX = 64  # threads of cut connections that have not ended yet

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from functools import partial
 
 from map_reduce.errors import MapReduceError
-from map_reduce.late import Log
 from map_reduce.messages.identifiers import Address
+from map_reduce.util.lazy import Log
 
 log = Log(__name__)
 

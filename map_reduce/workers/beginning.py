@@ -14,10 +14,10 @@ import os
 import sys
 from collections.abc import Mapping
 
-from map_reduce.environment import import_path, looks_secret
+from map_reduce.util.environment import import_path, looks_secret
 from map_reduce.workers.sockets import message_pair, until_hangup
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from subprocess import Popen
     from typing import Any

@@ -67,10 +67,10 @@ from map_reduce.errors import (
     MapReduceError,
     ReduceError,
 )
-from map_reduce.kernel import compiled
 from map_reduce.messages.work import STACKS_MAX, Rest, Split
 from map_reduce.pickling.objects import is_read
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import compiled
 from map_reduce.workers.functions import LoadedFunctions, begun
 from map_reduce.workers.keys import (
     PLAIN,
@@ -210,7 +210,6 @@ class Stretch(NamedTuple):
 
 
 _NOTHING = Stretch(0, 0, iter([]), lambda position: "", 0, 0)
-
 
 TakeNote = Callable[[str, int, str, str], None]
 """``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""

@@ -13,9 +13,9 @@ from map_reduce import reducers
 from map_reduce.counters import Begun, PerTask, nothing_more
 from map_reduce.errors import FunctionError
 from map_reduce.messages.work import StartAttempt
-from map_reduce.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
 from map_reduce.pickling import arrival
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
 from map_reduce.workers.segments import Formatted, load
 from map_reduce.workers.telling import let_go, memory_advice
 from map_reduce.workers.values import Values

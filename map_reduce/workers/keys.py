@@ -42,10 +42,10 @@ from operator import is_
 from typing import Any
 
 from map_reduce.errors import BadKeyError, MapReduceError
-from map_reduce.kernel import compiled, kinds_of
 from map_reduce.pickling.markers import token_of
 from map_reduce.pickling.objects import is_own
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import compiled, kinds_of
 from map_reduce.workers.telling import Stopped, frames_of, shown
 
 PLAIN = frozenset((str, bytes, int, bool))

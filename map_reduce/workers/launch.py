@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from map_reduce.machine import allow_open_files
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.machine import allow_open_files
 
 # ----------------------------------------------------------------------
 # What a worker process does not get, and how much of the machine it can use.
@@ -27,7 +27,7 @@ from map_reduce.tuples import NamedTuple
 # using up what all need.
 #
 # - **Environment**: a worker process has that of its node, except variables that look like secrets
-#   (see ``map_reduce/environment.py``). The setting ``worker_variables`` names those that the
+#   (see ``map_reduce/util/environment.py``). The setting ``worker_variables`` names those that the
 #   functions need anyway.
 # - **Descriptors**: standard input is empty. Besides output and errors (twice), the process has
 #   only its connection to the node and its lifeline, whatever files its node has open.

@@ -65,8 +65,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
 from typing import Protocol
 
-from map_reduce.kernel import bytes_of_tables
-from map_reduce.machine import (
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.machine import (
     STATM,
     MemoryRoom,
     machine_is_short,
@@ -74,7 +74,7 @@ from map_reduce.machine import (
     memory_of,
     pages_of,
 )
-from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import bytes_of_tables
 
 STEP_SHARE = 8
 """The least growth between two writes to disk, as a part of the limit, up to ``STEP_BYTES_MAX``."""
@@ -91,9 +91,7 @@ SHARE_OF_MACHINE = 0.5
 GROWTH_IN_MEMORY = 32
 """Small keys and values need this many times more room in memory than pickled."""
 
-
 LOOKS_PER_LOOK_AT_MACHINE = 16
-
 
 BYTES_PER_OBJECT = 96
 """A guess at the size of an object, if the process cannot be measured."""
@@ -391,7 +389,6 @@ LOOK_S_MIN, LOOK_S_MAX = 0.001, 0.5
 
 FREED_WITHIN_S = 1.0
 """The others stay stopped for so long at most, until the memory of an ended worker is free."""
-
 
 OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
 """Without memory, the kernel ends the process with the highest score. Workers get so much more than

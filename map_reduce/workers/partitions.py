@@ -21,9 +21,17 @@ from typing import Any, Protocol
 
 from map_reduce.counters import Begun, PerTask
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.kernel import compiled, kinds_of
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
-from map_reduce.ordering import PLAIN, IncomparableError, Key, by_rank, in_order, less, ranks_of
+from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.ordering import (
+    PLAIN,
+    IncomparableError,
+    Key,
+    by_rank,
+    in_order,
+    less,
+    ranks_of,
+)
 from map_reduce.workers.functions import LoadedFunctions, begun
 from map_reduce.workers.keys import PRIMES, Groups, hashes_of, partitions_of
 from map_reduce.workers.reading import Batch
@@ -54,7 +62,7 @@ from map_reduce.workers.telling import Stopped, shown
 # Python's sort merges very quickly; then it reduces the keys in order. Partitions are in order,
 # and so are their reduce tasks and the parts of the result.
 #
-# ``ordering.py`` defines the order. Keys that are not equal, but neither smaller nor larger than
+# ``util/ordering.py`` defines the order. Keys that are not equal, but neither smaller nor larger than
 # one another, are in the same range and stay in the order of the sequential run: a map task's
 # sort is stable, and its keys come before those of later tasks.
 
@@ -593,7 +601,7 @@ def _unpicklable(
 #
 # This requires that the order treats exactly those keys as equal that a dict treats as equal. So it
 # is done only for keys of a few types (:func:`are_in_one_order`): keys that need no care, have the
-# same hash in every process, and are ordered by their own ``<`` (``ordering.py``). The sort is
+# same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The sort is
 # stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
 # ``True``, ``1.0``) the first is kept, as in ``keys.py``. Tests compare both ways.
 #

@@ -45,9 +45,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from map_reduce.errors import ProtocolError, Refused
-from map_reduce.late import Late, Log
-from map_reduce.machine import memory_of
 from map_reduce.messages.work import Failed, Outcome, Rest, Running, WrittenLine
+from map_reduce.util.lazy import Late, Log
+from map_reduce.util.machine import memory_of
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.port import (
     REPORT_INTERVAL_S,
@@ -262,7 +262,6 @@ LAST_CHARACTERS_MAX = 2000
 """How much of an attempt's output is added to the message of its failure."""
 
 _log = Log(__name__)
-
 
 Finished = Callable[[Assignment, Outcome | None, Made], None]
 """Called by a slot's thread when an attempt is over. The outcome is None if it was stopped."""

@@ -32,8 +32,6 @@ from typing import NoReturn
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.kernel import compiled
-from map_reduce.machine import frame_of, machine_is_busy, signal_at_end
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.work import (
     AttemptId,
@@ -50,6 +48,8 @@ from map_reduce.messages.work import (
 )
 from map_reduce.pickling import HERE, arrival
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
+from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempt import run_attempt
 from map_reduce.workers.calling import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Tracker, Watch

@@ -20,7 +20,6 @@ from map_reduce.inputs import files
 from map_reduce.inputs.files import files_of, lines_before, texts_of
 from map_reduce.inputs.frames import RowsWithBadRecords
 from map_reduce.inputs.rows import Lines, PieceAt, kind_of
-from map_reduce.kernel import compiled, count_line_ends, lines_of
 from map_reduce.messages.work import (
     HEAVY_S,
     BlockItems,
@@ -35,6 +34,7 @@ from map_reduce.messages.work import (
     UnreadFiles,
 )
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.workers.functions import LoadedFunctions, Ones
 from map_reduce.workers.memory import Pace
 from map_reduce.workers.segments import load
@@ -429,7 +429,6 @@ class Remainder:
 
 
 NOTHING_LEFT = Remainder(iter([]))
-
 
 LOOK_AFTER_S = 0.02
 """An attempt that has mapped for less time cannot be judged yet."""

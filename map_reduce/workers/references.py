@@ -31,7 +31,7 @@ from itertools import compress, islice
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
-from map_reduce.kernel import kinds_of
+from map_reduce.util.native import kinds_of
 
 CHUNK_VALUES = 1 << 12
 """How many values are walked through at a time. This limits the memory of the walk."""

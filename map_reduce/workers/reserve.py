@@ -57,9 +57,9 @@ from typing import Any
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.folders import remove, unnamed_file
-from map_reduce.late import Log
-from map_reduce.machine import MemoryRoom, is_crowded, memory_of, signal_at_end
+from map_reduce.util.fs import remove, unnamed_file
+from map_reduce.util.lazy import Log
+from map_reduce.util.machine import MemoryRoom, is_crowded, memory_of, signal_at_end
 from map_reduce.workers.beginning import (
     HAS_TEMPLATES,
     Beginning,
@@ -394,7 +394,6 @@ class Interpreter:
 
 
 _log = Log(__name__)
-
 
 AHEAD_MAX = 3
 """How many templates with packages a node can have."""

@@ -38,19 +38,19 @@ from map_reduce.errors import (
     MapReduceError,
     ReduceError,
 )
-from map_reduce.formats import encoded as bytes_of_lines
-from map_reduce.formats import line_of, packer, split_format
-from map_reduce.kernel import compiled, kinds_of
-from map_reduce.late import Late
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.work import BlockRef, OutputPart
 from map_reduce.pickling.objects import is_read
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
+from map_reduce.util.native import compiled, kinds_of
 from map_reduce.workers.keys import fingerprint_of
 from map_reduce.workers.port import LocalSource
 from map_reduce.workers.telling import Stopped, shown
+from map_reduce.writers.text import line_of, packer, split_format
+from map_reduce.writers.values import encoded as bytes_of_lines
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.pickling import pickler
 else:
@@ -643,7 +643,7 @@ class Formatted:
 def _line_of(form: str) -> Callable[[Any, Any], Any]:
     if form != "parquet":
         return line_of(form)
-    from map_reduce.columns import fitting  # late: few jobs write Parquet
+    from map_reduce.writers.arrow import fitting  # late: few jobs write Parquet
 
     return fitting
 
@@ -715,7 +715,10 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises Stopped if the results have no common columns."""
-        from map_reduce.columns import table_of, write_parquet  # late, as above
+        from map_reduce.writers.arrow import (
+            table_of,  # late, as above
+            write_parquet,  # late, as above
+        )
 
         made = super().finish()
 
@@ -757,7 +760,7 @@ def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter
 # Results as lines, written by compiled code.
 #
 # The format "lines" is for many results, so there are few steps for each key: reduce is called, and
-# compiled code checks its lines and adds them to the text. ``formats.py`` does the same for one key
+# compiled code checks its lines and adds them to the text. ``writers/text.py`` does the same for one key
 # and explains errors. Tests compare both.
 
 

@@ -54,8 +54,8 @@ from typing import Any
 from map_reduce import maps, reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import BadKeyError
-from map_reduce.kernel import compiled, lines_of
 from map_reduce.messages.work import HEAVY_S
+from map_reduce.util.native import compiled, lines_of
 from map_reduce.workers.calling import (
     NO_PAIR,
     NOTHING,

@@ -32,7 +32,7 @@ from itertools import accumulate, chain, islice, pairwise, repeat
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.kernel import compiled
+from map_reduce.util.native import compiled
 from map_reduce.workers.keys import PRIMES, Groups, are_plain, fingerprint_of
 from map_reduce.workers.memory import Gauge, Pace, Unbounded
 from map_reduce.workers.partitions import (

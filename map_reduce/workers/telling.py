@@ -47,14 +47,14 @@ from map_reduce.errors import (
     give_attributes,
     shortened,
 )
-from map_reduce.late import Late
 from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, StartAttempt, Suspect
 from map_reduce.pickling import HERE, PROTOCOL
-from map_reduce.redaction import redact
 from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
+from map_reduce.util.redaction import redact
 from map_reduce.workers.faults import Fault, classify
 
-TYPE_CHECKING = False  # as in ``environment.py``
+TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.pickling import pickler
     from map_reduce.workers import raised
@@ -543,8 +543,6 @@ def _failed(
 _HALF_BYTES = 2048
 _TEXT_BYTES_MAX = _HALF_BYTES - 2
 _FILE_BYTES = 1 + 2 * _HALF_BYTES
-
-
 _WHERE_CHARACTERS_MAX = 1000
 _SEPARATOR = "\0"
 

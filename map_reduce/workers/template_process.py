@@ -35,8 +35,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from map_reduce.environment import set_variables
-from map_reduce.machine import MemoryRoom, memory_of
+from map_reduce.util.environment import set_variables
+from map_reduce.util.machine import MemoryRoom, memory_of
 from map_reduce.workers.launch import (
     BORN,
     DESCRIPTORS_PER_FORK,

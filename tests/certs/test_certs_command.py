@@ -12,9 +12,9 @@ import pytest
 from certificate_folders import write_folder
 from cryptography.x509 import load_pem_x509_certificate
 
-from map_reduce.certs import Pair, issue, issue_to, now
 from map_reduce.cli import main
 from map_reduce.errors import ConfigError
+from map_reduce.transport.authority import Pair, issue, issue_to, now
 from map_reduce.transport.credentials import Certificates
 from map_reduce.transport.wire import Role
 
@@ -200,6 +200,6 @@ def test_without_the_package_that_makes_them(
 ) -> None:
     run("init")
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    monkeypatch.delitem(sys.modules, "map_reduce.certs")
+    monkeypatch.delitem(sys.modules, "map_reduce.transport.authority")
     assert "pip install 'map-reduce[certs]'" in run("issue", "n1", "--host", "::1", status=2)
     assert "authority" in run("show")

@@ -21,9 +21,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.commands import write_results
-from map_reduce.columns import json_encoder
 from map_reduce.errors import OutputError
-from map_reduce.formats import encoded, line_of
+from map_reduce.writers.text import line_of
+from map_reduce.writers.values import encoded, json_encoder
 
 
 def read_csv(text: str) -> list[list[str]]:

@@ -15,9 +15,9 @@ from map_reduce.client import handle
 from map_reduce.client.handle import MISSING_S_MAX, JobHandle
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import JobLostError, Unreachable
-from map_reduce.liveness import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.server.access import Access, Hearing
 
 DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)

@@ -21,7 +21,7 @@ from map_reduce.client import commands
 from map_reduce.client.commands import largest
 from map_reduce.client.saving import file_name, place_of, save, warn_of_name
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.formats import FORMATS, check_format, zstd
+from map_reduce.writers.text import FORMATS, check_format, zstd
 
 PARTS = [[[("a", 1), ("b", [2.5, None])], [("ü", True)]], [], [[("c d", "x y")]]]
 FLAT = [[("a", 1), ("b", [2.5, None]), ("ü", True)], [], [("c d", "x y")]]

@@ -42,7 +42,7 @@ from map_reduce.errors import (
 from map_reduce.inputs import stores
 from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
-from map_reduce.redaction import redact_address
+from map_reduce.util.redaction import redact_address
 from map_reduce.workers.reading import batches_of
 
 pytestmark = pytest.mark.long

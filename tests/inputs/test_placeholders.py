@@ -16,12 +16,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import Options, Parquet, ServerInterface, maps, reducers
-from map_reduce.columns import table_of
 from map_reduce.errors import OutputError
-from map_reduce.formats import line_of
 from map_reduce.inputs import placeholders
 from map_reduce.inputs.frames import FrameRows
 from map_reduce.testing import sequential
+from map_reduce.writers.arrow import table_of
+from map_reduce.writers.text import line_of
 
 FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")
 NAIVE = FINE.tz_localize(None)

@@ -12,8 +12,8 @@ from test_steps import eventually, ids, on
 
 from map_reduce import reducers
 from map_reduce.errors import FunctionError, JobError, JobTimeoutError
-from map_reduce.kernel import compiled
 from map_reduce.pickling import dumps, results
+from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.long
 

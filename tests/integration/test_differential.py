@@ -15,7 +15,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
-from map_reduce.ordering import in_order
+from map_reduce.util.ordering import in_order
 
 pytestmark = pytest.mark.long
 

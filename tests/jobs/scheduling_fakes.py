@@ -30,7 +30,6 @@ from map_reduce.jobs.tasks import (
     Tick,
     Written,
 )
-from map_reduce.liveness import NO_NODE_S_MAX
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -65,6 +64,7 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import NO_NODE_S_MAX
 from simulation.jobs.checks import SchedulerCheck
 
 MIB = 1 << 20

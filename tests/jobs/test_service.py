@@ -3,7 +3,6 @@
 from itertools import count
 
 from map_reduce.jobs.attempts import SIGNS_AT_ONCE_MAX, Services
-from map_reduce.liveness import TASKS_SILENT_S
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,
@@ -19,6 +18,7 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import TASKS_SILENT_S
 
 ME = Member(Address("me", 1), 1)
 FIRST, SECOND = Address("first", 1), Address("second", 1)

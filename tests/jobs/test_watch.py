@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.jobs.masters import JobWatch, WatchStep
-from map_reduce.liveness import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.paxos import Lease
 
 LEASE_S = 3.0

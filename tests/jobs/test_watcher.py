@@ -20,7 +20,6 @@ from map_reduce.jobs.surroundings import (
     Surroundings,
 )
 from map_reduce.jobs.tasks import JobEnd, JobState, NodeSlots
-from map_reduce.liveness import LEASE_S
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -35,6 +34,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.records.paxos import (
     Birth,
     ChangeRecord,

@@ -9,7 +9,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from map_reduce.environment import cluster_file_path
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import (
@@ -20,6 +19,7 @@ from map_reduce.server.discovery import (
     remove_cluster_file,
     write_cluster_file,
 )
+from map_reduce.util.environment import cluster_file_path
 
 CONTENT = ClusterFile("abc", ("127.0.0.1:9000", "127.0.0.1:9001"), 123)
 

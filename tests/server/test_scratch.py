@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from map_reduce import folders as scratch_module
-from map_reduce.folders import PREFIX, Scratch
+from map_reduce.util import fs
+from map_reduce.util.fs import PREFIX, Scratch
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def test_a_living_nodes_folder_is_left_alone(temporary):
 
 def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
     code = (
-        "import os, signal; from map_reduce.folders import Scratch;"
+        "import os, signal; from map_reduce.util.fs import Scratch;"
         "Scratch().folder('blocks'); os.kill(os.getpid(), signal.SIGKILL)"
     )
     environ = {"TMPDIR": str(temporary), "PYTHONPATH": ":".join(sys.path)}
@@ -50,14 +50,14 @@ def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
 
 def test_a_folder_is_never_seen_without_its_lock(temporary, monkeypatch):
     looked = []
-    lock = scratch_module.fcntl.flock
+    lock = fs.fcntl.flock
 
     def look_and_lock(file, how):
-        if how == scratch_module.fcntl.LOCK_EX:  # a new folder's own lock, not a sweep's
+        if how == fs.fcntl.LOCK_EX:  # a new folder's own lock, not a sweep's
             looked.append([path.name.startswith(PREFIX) for path in temporary.iterdir()])
         lock(file, how)
 
-    monkeypatch.setattr(scratch_module.fcntl, "flock", look_and_lock)
+    monkeypatch.setattr(fs.fcntl, "flock", look_and_lock)
     Scratch().close()
     assert looked == [[False]]
 

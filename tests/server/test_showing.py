@@ -14,10 +14,8 @@ from message_samples import sample
 
 from map_reduce import ServerInterface
 from map_reduce.client.page import ScriptsShown
-from map_reduce.environment import scripts_folder
 from map_reduce.errors import JobLostError
 from map_reduce.jobs.attempts import TaskOutputs
-from map_reduce.liveness import SHOWN_S_MAX
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -29,6 +27,7 @@ from map_reduce.messages import (
     Request,
     WrittenLine,
 )
+from map_reduce.messages.timeouts import SHOWN_S_MAX
 from map_reduce.server.showing import (
     LINES_MAX,
     LOOKED_AT,
@@ -37,6 +36,7 @@ from map_reduce.server.showing import (
     command_here,
     look,
 )
+from map_reduce.util.environment import scripts_folder
 
 JOB = "0" * 64
 

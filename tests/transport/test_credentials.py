@@ -15,10 +15,10 @@ import pytest
 from certificate_folders import AUTHORITY, FOREIGN_AUTHORITY, LOOPBACK, make_folder, write_folder
 from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST, Impostor, Transports
 
-from map_reduce.certs import issue, new_authority
 from map_reduce.errors import ConfigError, NotTrusted, Unreachable
 from map_reduce.messages import Done, Message, No, Notify, Request
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.transport.authority import issue, new_authority
 from map_reduce.transport.credentials import (
     AUTHORITIES_NAME,
     KEY_NAME,

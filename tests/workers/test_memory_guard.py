@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.machine import MemoryRoom, Room
+from map_reduce.util.machine import MemoryRoom, Room
 from map_reduce.workers.memory import (
     Greediest,
     OneProcessor,

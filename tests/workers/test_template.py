@@ -36,7 +36,7 @@ from worker_orders import (
     workers_of,
 )
 
-from map_reduce.machine import MemoryRoom, Room, memory_of
+from map_reduce.util.machine import MemoryRoom, Room, memory_of
 from map_reduce.workers import pool as slot
 from map_reduce.workers import reserve
 from map_reduce.workers.pool import ProcessWorkerPool

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from map_reduce import kernel
 from map_reduce.inputs import rows
+from map_reduce.util import native
 from map_reduce.workers import calling as map_side
 from map_reduce.workers import keys as groups
 from map_reduce.workers import partitions as partitioned
@@ -25,7 +25,7 @@ def two_records_at_first():
         yield
 
 
-IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if kernel.compiled else ())
+IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if native.compiled else ())
 """Every day the loops that users have; all tests of an environment without the compiled part, and
 ``--all``, have these."""
 
@@ -33,7 +33,7 @@ IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if kernel.compiled els
 @pytest.fixture(
     autouse=True,
     scope="module",
-    params=["compiled", IN_PYTHON] if kernel.compiled else [IN_PYTHON],
+    params=["compiled", IN_PYTHON] if native.compiled else [IN_PYTHON],
 )
 def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     """With the compiled loops, where there are any, and without."""
@@ -42,5 +42,5 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
             for module in (groups, map_side, pair_sides, partitioned, shortcuts, summing, spilling):
                 patch.setattr(module, "compiled", None)
             patch.setattr(reading, "_on_demand", lambda data: None)
-            patch.setattr(rows, "lines_of", kernel.python_lines_of)
+            patch.setattr(rows, "lines_of", native.python_lines_of)
         yield

@@ -14,9 +14,9 @@ from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from test_execution_read import file_split
 
 from map_reduce.inputs import files
-from map_reduce.kernel import compiled
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
 from map_reduce.pickling import dumps
+from map_reduce.util.native import compiled
 from map_reduce.workers import calling as map_side
 from map_reduce.workers.attempt import GC_THRESHOLD
 from map_reduce.workers.calling import Tracker, position_of

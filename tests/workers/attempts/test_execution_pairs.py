@@ -17,7 +17,7 @@ from test_execution_spill import Tight, as_lists, lazily, lists, yields
 
 from map_reduce import counter
 from map_reduce.messages import Failed, MapWork
-from map_reduce.ordering import in_order
+from map_reduce.util.ordering import in_order
 from map_reduce.workers import attempt as attempts
 from map_reduce.workers import calling as map_side
 from map_reduce.workers import partitions as pairs

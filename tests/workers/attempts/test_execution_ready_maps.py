@@ -14,7 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from map_reduce import kernel, maps, reducers
+from map_reduce import maps, reducers
 from map_reduce.inputs import files
 from map_reduce.messages import (
     BlockRef,
@@ -30,13 +30,14 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.util import native
 from map_reduce.workers import attempt as attempts
 from map_reduce.workers import shortcuts
 from map_reduce.workers.functions import prepared
 from map_reduce.workers.port import LocalInput
 from map_reduce.workers.shortcuts import SumSide, literal_of
 
-pytestmark = pytest.mark.skipif(kernel.compiled is None, reason="there is no compiled part")
+pytestmark = pytest.mark.skipif(native.compiled is None, reason="there is no compiled part")
 
 SPACES = " \t\v\f\r\x1c\x1f\x85\xa0\u2028\u3000"
 LETTERS = "aB1" * 5 + " \n" * 6 + ";-." + SPACES + "\0éΣİ\u0307漢😀"

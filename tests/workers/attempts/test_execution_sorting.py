@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
-from map_reduce.ordering import in_order
+from map_reduce.util.ordering import in_order
 from map_reduce.workers import partitions
 from map_reduce.workers.functions import prepared
 from map_reduce.workers.partitions import RangePartitioner, _quantiles

@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_execution_sequential import check, inputs, jobs, last, sequential
 
-from map_reduce.kernel import bytes_of_tables
-from map_reduce.machine import machine_is_short
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
+from map_reduce.util.machine import machine_is_short
+from map_reduce.util.native import bytes_of_tables
 from map_reduce.workers import calling as map_side
 from map_reduce.workers import partitions as partitioned
 from map_reduce.workers import spilling
@@ -457,7 +457,7 @@ def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
 def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, available, short):
     file = tmp_path / "meminfo"
     file.write_text(f"MemTotal:    10000 kB\nMemFree:  1 kB\nMemAvailable: {available} kB\n")
-    monkeypatch.setattr("map_reduce.machine.MEMINFO", file)
+    monkeypatch.setattr("map_reduce.util.machine.MEMINFO", file)
     assert machine_is_short() is short
     file.unlink()
     assert not machine_is_short()

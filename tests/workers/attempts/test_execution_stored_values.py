@@ -19,7 +19,7 @@ from execution_runs import folder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.ordering import in_order
+from map_reduce.util.ordering import in_order
 from map_reduce.workers import value_file
 from map_reduce.workers import values as stored_values
 from map_reduce.workers.functions import InOrder

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
-from map_reduce.kernel import compiled
 from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
+from map_reduce.util.native import compiled
 from map_reduce.workers import calling, shortcuts, spilling
 from map_reduce.workers.functions import prepared
 

@@ -21,9 +21,10 @@ from typing import Any, NamedTuple
 import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
 
-from map_reduce import kernel, reducers
+from map_reduce import reducers
 from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
-from map_reduce.ordering import in_order
+from map_reduce.util import native
+from map_reduce.util.ordering import in_order
 from map_reduce.workers import calling, partitions, shortcuts, spilling, value_file, values
 from map_reduce.workers.functions import prepared
 
@@ -40,14 +41,14 @@ SMALL = {
 }
 
 
-@pytest.fixture(params=["with C", "without C"] if kernel.compiled else ["without C"])
+@pytest.fixture(params=["with C", "without C"] if native.compiled else ["without C"])
 def is_compiled(request, monkeypatch):
     for owner, thresholds in SMALL.items():
         for name, small in thresholds.items():
             monkeypatch.setattr(owner, name, small)
     for name, module in list(sys.modules.items()):
         if name.startswith("map_reduce.workers.") and hasattr(module, "compiled"):
-            chosen = kernel.compiled if request.param == "with C" else None
+            chosen = native.compiled if request.param == "with C" else None
             monkeypatch.setattr(module, "compiled", chosen)
     return request.param == "with C"
 

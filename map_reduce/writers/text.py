@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened
+from map_reduce.errors import ConfigError, did_you_mean
+from map_reduce.writers.values import unfit
 
 LineFormat = Callable[[Any, Any], str]
 """Returns the text for a key and its result, with its line end. Raises OutputError."""
@@ -93,33 +94,8 @@ def line_of(format: str) -> LineFormat:
     return _LINES[format]()
 
 
-def encoded(lines: list[str]) -> bytes:
-    """Return the bytes of a file with these lines.
-
-    Bytes that were read with ``errors="surrogateescape"`` are written unchanged. Half a surrogate
-    pair, such as half an emoji, cannot be encoded, and becomes the replacement character.
-    """
-    text = "".join(lines)
-    try:
-        return text.encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:
-        return re.sub(_HALVES, "\ufffd", text).encode("utf-8", "surrogateescape")
-
-
-_HALVES = "[\ud800-\udc7f\udd00-\udfff]"
-
-
-def unfit(what: str, key: Any, value: Any, why: str) -> OutputError:
-    """Return the error for a result that cannot be written in a format."""
-    shown = shortened(f"{key!r}: {value!r}")
-    return OutputError(
-        f"a result cannot be written as {what}: {why}. It is {shown}. Return another type from "
-        'reduce, or save the results in another format; "pickle" accepts nearly any type'
-    )
-
-
 def _jsonl() -> LineFormat:
-    from map_reduce.columns import json_encoder  # few jobs write JSON
+    from map_reduce.writers.values import json_encoder  # few jobs write JSON
 
     encode = json_encoder()
 
@@ -171,7 +147,7 @@ def _is_live(text: str) -> bool:
 def _csv(*, raw: bool = False) -> LineFormat:
     import csv  # both late: few jobs write CSV
 
-    from map_reduce.columns import UNKNOWN, scalar_of
+    from map_reduce.writers.values import UNKNOWN, scalar_of
 
     # The csv module quotes text with these characters. They include semicolons and tabs, because in
     # some countries spreadsheets take them for the ends of columns.

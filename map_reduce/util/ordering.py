@@ -35,7 +35,7 @@ from operator import ne
 from typing import Any, TypeVar
 
 from map_reduce.errors import shown
-from map_reduce.kernel import kinds_of
+from map_reduce.util.native import kinds_of
 
 Key = Callable[[Any], Any]
 Result = TypeVar("Result")

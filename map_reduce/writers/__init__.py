@@ -1,0 +1,1 @@
+"""Converts results to the formats of files and tables."""
