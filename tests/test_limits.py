@@ -31,9 +31,6 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
 )
-from map_reduce.inputs.csv_rows import ROW_BYTES_MAX, ROW_LINES_MAX
-from map_reduce.inputs.entries import ITEM_LETTERS_MAX
-from map_reduce.inputs.files import NESTED_MAX
 from map_reduce.job import Csv, Job, JsonArray, Options
 from map_reduce.jobs.holds import HOLDS_MAX, Holds
 from map_reduce.jobs.ledger import PARTITIONS_MAX
@@ -49,6 +46,9 @@ from map_reduce.messages import (
     TextFormat,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.readers.csv_rows import ROW_BYTES_MAX, ROW_LINES_MAX
+from map_reduce.readers.json_rows import ITEM_LETTERS_MAX
+from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.transport import wire
 from map_reduce.transport.pyro import ConnectionLimits, PyroTransport

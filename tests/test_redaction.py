@@ -25,10 +25,10 @@ from map_reduce.client.history import past_jobs, remembered
 from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of
 from map_reduce.errors import MapReduceError
-from map_reduce.inputs import stores
 from map_reduce.jobs.history import NEW, History
 from map_reduce.jobs.tasks import encoded
 from map_reduce.messages import PastJob, Progress
+from map_reduce.readers.storage import remote
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
 
 HIDDEN = "c0ffee5ec2e7"
@@ -73,7 +73,7 @@ def error_text(data: object) -> str:
 def test_errors_and_logs_of_an_address(
     web: WebServer, link: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stores, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(remote, "PAUSES_S", (0.001,))
     caplog.set_level("DEBUG")
     with refusing() as nobody:
         paths = ("missing", "busy", "reset", "circle", "moved", "echo", "echo/*.txt", "no/*.txt")

@@ -44,7 +44,7 @@ OF_NO_USE = {
     *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.care"),
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
-    *("map_reduce.client.text", "map_reduce.inputs.files", "map_reduce.inputs.rows"),
+    *("map_reduce.client.text", "map_reduce.readers.split_reader", "map_reduce.readers.lines"),
     *("map_reduce.workers.telling", "map_reduce.workers.memory"),
 }
 

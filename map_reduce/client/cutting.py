@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import ClusterError
-from map_reduce.inputs.frames import FrameRows
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -28,6 +27,7 @@ from map_reduce.messages import (
     size_bytes_of,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.readers.frames import FrameRows
 from map_reduce.server.access import Access
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.tuples import NamedTuple
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
     from map_reduce.client import text as text_files
     from map_reduce.client.samples import SampleInput
     from map_reduce.client.text import TextBlock
-    from map_reduce.inputs import rows as of_rows
+    from map_reduce.readers import lines
 else:  # only for files and iterators
     lasting_items = Late("map_reduce.client.lasting")
     text_files = Late("map_reduce.client.text")
     odd_rows = Late("map_reduce.client.odd_rows")
-    of_rows = Late("map_reduce.inputs.rows")
+    lines = Late("map_reduce.readers.lines")
 
 
 def lasting(items: Iterable[Any]) -> Iterator[Any]:

@@ -62,7 +62,6 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.files import INPUT_FORMATS, Files
-from map_reduce.inputs.frames import FrameRows, is_frame, unfinished
 from map_reduce.messages import (
     BlockRef,
     FileText,
@@ -73,23 +72,25 @@ from map_reduce.messages import (
     UnreadFile,
     size_bytes_of,
 )
+from map_reduce.readers.frames import FrameRows, is_frame, unfinished
 from map_reduce.util.lazy import Late
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 
 if TYPE_CHECKING:
     import glob
 
-    from map_reduce.inputs import files as input_files
-    from map_reduce.inputs import patterns, table_folders
-    from map_reduce.inputs import rows as of_rows
-    from map_reduce.inputs.addresses import FoundFiles
-    from map_reduce.inputs.stores import StoredFile
+    from map_reduce.readers import kinds as readers_kinds
+    from map_reduce.readers import split_reader
+    from map_reduce.readers.storage import local, patterns, table_folders
+    from map_reduce.readers.storage.addresses import FoundFiles
+    from map_reduce.readers.storage.remote import StoredFile
 else:  # only for files
     glob = Late("glob")
-    input_files = Late("map_reduce.inputs.files")
-    patterns = Late("map_reduce.inputs.patterns")
-    table_folders = Late("map_reduce.inputs.table_folders")
-    of_rows = Late("map_reduce.inputs.rows")
+    split_reader = Late("map_reduce.readers.split_reader")
+    local = Late("map_reduce.readers.storage.local")
+    patterns = Late("map_reduce.readers.storage.patterns")
+    table_folders = Late("map_reduce.readers.storage.table_folders")
+    readers_kinds = Late("map_reduce.readers.kinds")
 
 
 # ------------------------------------------------------------------ files by their names
@@ -112,7 +113,7 @@ def matches(path: str) -> list[str]:
         return [path]
     if path.startswith("~") and (expanded := os.path.expanduser(path)) != path:
         return matches(expanded)
-    if broken := input_files.broken_address(path):
+    if broken := local.broken_address(path):
         raise InputMissingError(broken)
     told = repr(shortened(redact_argument(path), 300))
     where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
@@ -455,7 +456,7 @@ def stat_file(path: str) -> os.stat_result:
             ) from None
         raise InputMissingError(f"no file {path!r}") from None
     except OSError as error:
-        raise input_files.unreadable(path, error) from error
+        raise local.unreadable(path, error) from error
     if stat.S_ISDIR(status.st_mode):
         raise InputUnreadableError(
             f"{path!r} is a directory; for the files in it pass {os.path.join(path, '*')!r}, "
@@ -471,7 +472,7 @@ def stat_file(path: str) -> os.stat_result:
 def _is_pipe(path: str, status: os.stat_result) -> bool:
     """Whether its size is unknown; the files in /proc have one of 0."""
     is_virtual = path.startswith("/proc/") and not status.st_size
-    return path == input_files.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
+    return path == split_reader.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
 
 
 def _paths_among(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
@@ -528,15 +529,14 @@ def _files(
     unread: list[UnreadFile] = []
     errors: list[InputError] = []
     named = [
-        local_path(path) if input_files.is_address(path) else path
-        for path in map(os.fsdecode, paths)
+        local_path(path) if local.is_address(path) else path for path in map(os.fsdecode, paths)
     ]
-    addresses = [*filter(input_files.is_address, named)]
+    addresses = [*filter(local.is_address, named)]
     at_addresses = _Addresses(addresses, format, storage_options, names)
     groups: list[_PathMatches] = []
     for path in named:
         try:
-            is_address = input_files.is_address(path)
+            is_address = local.is_address(path)
             groups.append(at_addresses.matches(path) if is_address else _matches(path, format))
         except InputMissingError as error:
             if not may_leave_out or glob.has_magic(path):
@@ -562,8 +562,8 @@ def _files(
     if errors and not found:
         raise errors[0]
     stored = at_addresses.stored
-    if of_rows.kind_of(format).is_table:
-        from map_reduce.inputs.tables import texts_in_folders
+    if readers_kinds.kind_of(format).is_table:
+        from map_reduce.readers.tables import texts_in_folders
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
@@ -613,7 +613,7 @@ def _matches(path: str, format: TextFormat) -> _PathMatches:
     """Return the files of a path or pattern, or of a folder with a table, as Spark and Dask save
     it."""
     folder = os.path.expanduser(path)
-    is_table = of_rows.kind_of(format).is_table
+    is_table = readers_kinds.kind_of(format).is_table
     if is_table and os.path.isdir(folder):
         return _PathMatches(path, _table_in(folder), is_listed=True)
     files = matches(path)
@@ -641,7 +641,7 @@ def _table_in(folder: str) -> list[str]:
 
 def _head(path: str) -> bytes | None:
     try:
-        with input_files.open_file(path) as file:
+        with local.open_file(path) as file:
             return file.read_at(0, table_folders.MAGIC_BYTES)
     except (InputError, OSError):
         return None
@@ -719,9 +719,9 @@ class _Addresses:
         self._storage = Storage(options=options)
         self._names = names
         if addresses:
-            from map_reduce.inputs.addresses import look_up  # few jobs need it
+            from map_reduce.readers.storage.addresses import look_up  # few jobs need it
 
-            is_table = of_rows.kind_of(format).is_table
+            is_table = readers_kinds.kind_of(format).is_table
             self._found = look_up(addresses, self._storage, of_tables=is_table)
 
     def matches(self, address: str) -> _PathMatches:
@@ -743,7 +743,7 @@ class _Addresses:
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
         """Return the file's address, whether it can be read only as a whole, and its size. Raises
         InputError."""
-        from map_reduce.inputs.stores import storage_for
+        from map_reduce.readers.storage.remote import storage_for
 
         if file.error is not None:
             raise file.error

@@ -19,9 +19,9 @@ from map_reduce.client import text as text_files
 from map_reduce.client.inputs import FileInput, stat_file, warn
 from map_reduce.client.text import TextBlock
 from map_reduce.errors import InputError, shortened
-from map_reduce.inputs import files as input_files
-from map_reduce.inputs import rows as of_rows
 from map_reduce.messages import FileText
+from map_reduce.readers import lines
+from map_reduce.readers.storage import local
 
 FILES_MAX = 3
 LOOK_BYTES = 1 << 14
@@ -56,7 +56,7 @@ def warn_of_odd_rows(files: FileInput) -> None:
 
 def _array(path: str, files: FileInput) -> str:
     """Return the warning about a file whose only line is an array of objects, or ""."""
-    with input_files.open_file(path) as file:
+    with local.open_file(path) as file:
         data = file.read_at(0, LOOK_BYTES).removeprefix(codecs.BOM_UTF8).strip()
     if not re.match(rb"\[\s*\{", data) or b"\n" in data:
         return ""
@@ -164,9 +164,9 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     """Return the last row of a file that is longer than its first ``block``."""
     start = whole.end - LOOK_BYTES
     start -= start % 4  # a character has up to four bytes
-    with input_files.open_file(whole.path) as file:
+    with local.open_file(whole.path) as file:
         data = file.read_at(start, LOOK_BYTES + 4)
-    cut = of_rows.line_ends(block.format).first(data)
+    cut = lines.line_ends(block.format).first(data)
     rows = text_files.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
         len(data)
     )

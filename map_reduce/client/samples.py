@@ -24,18 +24,19 @@ from map_reduce.client.cutting import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lastin
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import InputError, InputTypeError
-from map_reduce.inputs.frames import FrameRows
 from map_reduce.jobs.ledger import PARTITION_INPUT_BYTES
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
+from map_reduce.readers.frames import FrameRows
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
     from map_reduce.client import text as text_files
     from map_reduce.client.text import TextBlock
-    from map_reduce.inputs import rows as of_rows
+    from map_reduce.readers import kinds, lines
 else:  # only for files
     text_files = Late("map_reduce.client.text")
-    of_rows = Late("map_reduce.inputs.rows")
+    lines = Late("map_reduce.readers.lines")
+    kinds = Late("map_reduce.readers.kinds")
 
 PIECES = 8
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 64 << 10, 4 << 20
@@ -135,10 +136,10 @@ def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
         read += of_bytes
     scale = plan.total_bytes / read if read else 1.0
     what = f"{taken:,} bytes of {len(blocks)} files"
-    kind = of_rows.kind_of(source.format)
+    kind = kinds.kind_of(source.format)
     if kind.unit:
         count = sum(
-            kind.count(of_rows.Lines(block.path, block.format), block.data) for block in blocks
+            kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
         )
         of_text = "of text, about" if kind.is_text else "in"
         what = f"{taken:,} bytes {of_text} {count:,} {kind.unit}s from {len(blocks)} places"
@@ -153,7 +154,7 @@ def _beginning(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     block = next(blocks, None)
     if block is None:
         return None
-    if of_rows.kind_of(block.format).is_table:
+    if kinds.kind_of(block.format).is_table:
         return block, max(1, block.bytes_in)
     if not block.packed:
         last = next(blocks, None)  # the rest of a long line, if the split ends there
@@ -345,7 +346,7 @@ def _places_in(files: FileInput) -> int:
     """Return from how many places to take records: one for each partition, if places are cheap.
 
     If the input is in the order of its keys, all between two places becomes one partition."""
-    kind = of_rows.kind_of(files.format)
+    kind = kinds.kind_of(files.format)
     if files.stored or not (kind.is_text and kind.unit):
         return PLACES
     return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))

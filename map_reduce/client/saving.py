@@ -24,10 +24,10 @@ from map_reduce.client.handle import ResultPairs, fetch_result
 from map_reduce.client.inputs import encoded_options, local_path, warn
 from map_reduce.client.shipping import unpickle_next
 from map_reduce.errors import InputError, MapReduceError, OutputError
-from map_reduce.inputs.files import broken_address, is_address
 from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
+from map_reduce.readers.storage.local import broken_address, is_address
 from map_reduce.server.access import Access
 from map_reduce.util.lazy import Late, Log
 from map_reduce.util.redaction import redact_address
@@ -39,10 +39,11 @@ if TYPE_CHECKING:
     import tempfile
     from concurrent import futures
 
-    from map_reduce.inputs import stores
+    from map_reduce.readers.storage import hdfs, remote
 else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
-    stores = Late("map_reduce.inputs.stores")
+    remote = Late("map_reduce.readers.storage.remote")
+    hdfs = Late("map_reduce.readers.storage.hdfs")
 
 # ----------------------------------------------------------------------
 # Save results in a folder or in a store such as S3: either all files appear there, or none.
@@ -106,7 +107,7 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in (*stores.OBJECT_STORES, *stores.SCHEMES):
+    if path.partition("://")[0].lower() not in (*remote.OBJECT_STORES, *remote.SCHEMES):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
@@ -280,9 +281,9 @@ class InStore:
     def __init__(self, address: str, options: str) -> None:
         self._address = address
         self._shown = redact_address(address)
-        self._said = partial(stores.explained, storage=Storage(options=options), address=address)
+        self._said = partial(remote.explained, storage=Storage(options=options), address=address)
         try:
-            store = stores.store_of(address, Storage(options=options))
+            store = remote.store_of(address, Storage(options=options))
         except InputError as error:
             raise OutputError(str(error)) from None
         self._store = store
@@ -363,7 +364,7 @@ class InStore:
             for _ in self._threads.map(self._commit, self._uploads):
                 pass
             self._is_published = True
-            self._delete([NOTE, *filter(stores.is_unfinished, self._names())])
+            self._delete([NOTE, *filter(hdfs.is_unfinished, self._names())])
         return [f"{self._address}/{name}" for name in self._uploads]
 
     def _key(self, name: str) -> str:
@@ -399,9 +400,7 @@ class InStore:
 
     def _sizes(self) -> dict[str, int]:
         """Return the sizes of the files that are there, by name."""
-        return {
-            name: size for name, size in self._names().items() if not stores.is_unfinished(name)
-        }
+        return {name: size for name, size in self._names().items() if not hdfs.is_unfinished(name)}
 
     def _names(self) -> dict[str, int]:
         """The same, with what killed programs have left."""

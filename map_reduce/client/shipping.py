@@ -48,7 +48,6 @@ from map_reduce.client import sources
 from map_reduce.client.sources import ModuleSources, inner_code, names_in
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, InputTypeError, shortened, shown
-from map_reduce.inputs.frames import FrameRows
 from map_reduce.job import Job
 from map_reduce.pickling import (
     PROTOCOL,
@@ -65,6 +64,7 @@ from map_reduce.pickling import (
 from map_reduce.pickling.changes import DELETED, change_of, has_plain_state
 from map_reduce.pickling.objects import MAINS, THIS_LIBRARY, is_own, unwrapped
 from map_reduce.pickling.pickler import BY_VALUE, Reference, annotations_of, owner_of
+from map_reduce.readers.frames import FrameRows
 from map_reduce.util import environment
 from map_reduce.util.lazy import Late
 from map_reduce.util.native import compiled

@@ -1,7 +1,7 @@
 """Cut text files into splits at line ends, with exact line numbers.
 
 A file can be cut without decoding it if the bytes of its line ends never mean anything else
-(``inputs/rows.py``). Otherwise, or if the file is compressed, a node that opens the file itself
+(``readers/lines.py``). Otherwise, or if the file is compressed, a node that opens the file itself
 gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and re-encoded
 in UTF-8 if it could not be cut. Many small files can share a split if nodes open them themselves.
 
@@ -28,36 +28,31 @@ import msgspec
 from map_reduce.client.cutting import last_shares
 from map_reduce.client.inputs import FileInput
 from map_reduce.errors import InputChangedError, InputError, is_missing_package
-from map_reduce.inputs.files import (
-    OpenFile,
-    Text,
-    ending_of,
-    last_bytes,
-    open_file,
-    open_split,
-    packing_of,
-    texts_of,
-    texts_of_pipe,
-    texts_of_whole,
-    unreadable,
-)
-from map_reduce.inputs.rows import (
+from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.readers.kinds import begin, kind_of
+from map_reduce.readers.lines import (
     LOOK_BYTES,
     LineEnds,
     Lines,
     Undecodable,
-    begin,
-    kind_of,
     line_ends,
     lines_backwards,
     look,
 )
-from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.readers.split_reader import (
+    Text,
+    open_split,
+    texts_of,
+    texts_of_pipe,
+    texts_of_whole,
+)
+from map_reduce.readers.storage.compression import packing_of
+from map_reduce.readers.storage.local import OpenFile, ending_of, last_bytes, open_file, unreadable
 from map_reduce.server.configs import processors
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
-    from map_reduce.inputs.stores import StoreFile
+    from map_reduce.readers.storage.remote import StoreFile
 
 log = Log(__name__)
 

@@ -29,7 +29,6 @@ from map_reduce.client.inputs import local_path, matches
 from map_reduce.client.saving import place_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
-from map_reduce.inputs.files import is_address
 from map_reduce.job import Files, Options, WholeFiles
 from map_reduce.mrjob.compat import jobconf_from_dict, variables_of
 from map_reduce.mrjob.job import MRJob
@@ -58,6 +57,7 @@ from map_reduce.mrjob.tasks import (
     unbundled,
     uri_of,
 )
+from map_reduce.readers.storage.local import is_address
 from map_reduce.util.redaction import public_name
 
 if TYPE_CHECKING:
@@ -133,7 +133,9 @@ class MRJobRunner:
         """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
         for path in self._written:
             if not isinstance(path, Path):
-                from map_reduce.inputs.stores import pieces_at  # late: few outputs are in stores
+                from map_reduce.readers.storage.remote import (
+                    pieces_at,  # late: few outputs are in stores
+                )
 
                 yield from pieces_at(path)
                 continue

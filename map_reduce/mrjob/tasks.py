@@ -47,12 +47,12 @@ from typing import IO, TYPE_CHECKING, Any, Protocol
 from map_reduce.client.inputs import local_path
 from map_reduce.counters import Begun, PerTask, beginning, counter, origin
 from map_reduce.errors import ConfigError, InputMissingError
-from map_reduce.inputs.files import is_address
 from map_reduce.mrjob.compat import variables_of
 from map_reduce.mrjob.options import joined_variables
 from map_reduce.mrjob.protocol import TAB, TextValueProtocol
 from map_reduce.mrjob.step import MRStep
 from map_reduce.mrjob.util import expand_path
+from map_reduce.readers.storage.local import is_address
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
@@ -155,7 +155,9 @@ class SentFiles:
                 )
             return name
         if stored:
-            from map_reduce.inputs.stores import pieces_at  # late: few files come from stores
+            from map_reduce.readers.storage.remote import (
+                pieces_at,  # late: few files come from stores
+            )
 
             self._files[name] = SentFile(name, whole, b"".join(pieces_at(path)), mode, unpacks)
             return name

@@ -55,7 +55,6 @@ from map_reduce.errors import (
     MapReduceError,
     ReduceError,
 )
-from map_reduce.inputs.rows import Undecodable
 from map_reduce.messages.work import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -80,6 +79,7 @@ from map_reduce.messages.work import (
     size_bytes_of,
 )
 from map_reduce.pickling import dumps
+from map_reduce.readers.lines import Undecodable
 from map_reduce.workers.calling import (
     NO_PAIR,
     PAIRS_AT_FIRST,

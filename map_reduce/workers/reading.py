@@ -16,10 +16,6 @@ from typing import Any, BinaryIO
 
 from map_reduce.counters import Origin, PerTask
 from map_reduce.errors import InputError, InputUnreadableError
-from map_reduce.inputs import files
-from map_reduce.inputs.files import files_of, lines_before, texts_of
-from map_reduce.inputs.frames import RowsWithBadRecords
-from map_reduce.inputs.rows import Lines, PieceAt, kind_of
 from map_reduce.messages.work import (
     HEAVY_S,
     BlockItems,
@@ -33,6 +29,11 @@ from map_reduce.messages.work import (
     TextFormat,
     UnreadFiles,
 )
+from map_reduce.readers import split_reader
+from map_reduce.readers.frames import RowsWithBadRecords
+from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.split_reader import files_of, lines_before, texts_of
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.workers.functions import LoadedFunctions, Ones
@@ -358,7 +359,7 @@ def _of_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
 
 
 def _pieces(file: io.FileIO) -> Iterator[PieceAt]:
-    while data := file.read(files.PIECE_BYTES):
+    while data := file.read(split_reader.PIECE_BYTES):
         yield data, file.tell()
 
 

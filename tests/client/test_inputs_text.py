@@ -19,10 +19,10 @@ from map_reduce.client import text as text_module
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
-from map_reduce.inputs import rows as encoding
-from map_reduce.inputs.files import lines_before
 from map_reduce.job import Files
 from map_reduce.messages import FileTexts
+from map_reduce.readers import lines as encoding
+from map_reduce.readers.split_reader import lines_before
 
 CONTENTS = st.lists(
     st.sampled_from([b"\n", b"\r\n", b"a", b"some words", b"\xff\xff", b"\x85" * 7])
@@ -238,7 +238,7 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
     def denied(path, *arguments, **options):
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr("map_reduce.inputs.files.OpenFile", denied)
+    monkeypatch.setattr("map_reduce.readers.storage.local.OpenFile", denied)
     for read in (lambda: file_plan(files, 2), lambda: list(file_blocks(files, 2))):
         with pytest.raises(InputUnreadableError, match=r"cannot read '.*/a': Permission denied"):
             read()

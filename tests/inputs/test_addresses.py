@@ -39,9 +39,9 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.inputs import stores
 from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
+from map_reduce.readers.storage import remote
 from map_reduce.util.redaction import redact_address
 from map_reduce.workers.reading import batches_of
 
@@ -93,13 +93,13 @@ def nobody() -> Iterator[str]:
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
     monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(stores, "RANGE_BYTES_MIN", 100)
-    monkeypatch.setattr(stores, "RANGE_BYTES_MAX", 1500)
+    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 100)
+    monkeypatch.setattr(remote, "RANGE_BYTES_MAX", 1500)
 
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stores, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(remote, "PAUSES_S", (0.001, 0.001))
 
 
 def splits_of(data: Any, **how: Any) -> tuple[Split, ...]:
@@ -263,16 +263,16 @@ def test_many_small_files_share_splits_and_few_questions(web: WebServer) -> None
 
 
 def test_small_files_are_asked_for_ahead(web: WebServer) -> None:
-    for number in range(stores.AHEAD):
+    for number in range(remote.AHEAD):
         web.files[f"{number}.txt"] = b"%d" % number
     [split] = [FileTexts.of([*file_plan(read_input(web.address("*.txt")), 1).texts()])]
-    web.together = threading.Barrier(stores.AHEAD)
-    assert [int(line) for _, line in records_of((split,))] == list(range(stores.AHEAD))
+    web.together = threading.Barrier(remote.AHEAD)
+    assert [int(line) for _, line in records_of((split,))] == list(range(remote.AHEAD))
     web.together = threading.Barrier(1)
     batches = batches_of(split, None)
     next(batches)
     del batches
-    assert not stores._begun
+    assert not remote._begun
 
 
 def test_a_bucket_and_a_folder_are_no_files(s3: S3Server) -> None:
@@ -331,8 +331,8 @@ def test_ranges_grow_as_long_as_they_come_quickly(
     slow_s: float,
     questions: int,
 ) -> None:
-    monkeypatch.setattr(stores, "QUICK_S", quick_s)
-    monkeypatch.setattr(stores, "SLOW_S", slow_s)
+    monkeypatch.setattr(remote, "QUICK_S", quick_s)
+    monkeypatch.setattr(remote, "SLOW_S", slow_s)
     web.files["a.txt"] = b"x" * 1050
     splits = splits_of(web.address("a.txt"))
     web.asked.clear()
@@ -368,7 +368,7 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
 def test_a_failed_request_to_a_web_server_is_repeated(
     web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stores, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
+    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
     web.gives_ranges = gives_ranges
     web.files["a.txt"] = TEXT
     files = read_input(web.address("a.txt"))
@@ -398,7 +398,7 @@ def test_a_failed_request_to_a_web_server_is_repeated(
 def test_repeated_failures_raise_an_error_that_names_the_address(
     web: WebServer, how: str, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stores, "ANSWER_S_MAX", 0.2)
+    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.2)
     web.files["a.txt"] = TEXT
     splits = splits_of(web.address("a.txt"))
     web.failing["a.txt"] = 1000, how
@@ -569,7 +569,7 @@ def test_an_extra_that_is_missing(
     address: str, without: str, advice: str, nobody: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = address.format(nobody=nobody)
-    stores.disconnect()
+    remote.disconnect()
     hide(monkeypatch, without)
     with pytest.raises(InputUnreadableError, match=f"to use '{address}', run {advice}"):
         read_input(address)

@@ -17,9 +17,10 @@ from test_text_as_it_is import blocks, records_of, shrink
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
-from map_reduce.inputs import csv_rows, rows
-from map_reduce.inputs.files import OpenFile
-from map_reduce.inputs.rows import Undecodable
+from map_reduce.readers import csv_rows
+from map_reduce.readers import lines as rows
+from map_reduce.readers.lines import Undecodable
+from map_reduce.readers.storage.local import OpenFile
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 

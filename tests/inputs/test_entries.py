@@ -18,8 +18,8 @@ from test_text_as_it_is import records_of, shrink
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.errors import ConfigError, InputEncodingError
-from map_reduce.inputs.rows import Undecodable
 from map_reduce.job import TextRecords, WholeFiles
+from map_reduce.readers.lines import Undecodable
 
 LINES = st.lists(st.sampled_from([">", ">a ü", "ü", "", "//", "some words", "x>"]), max_size=12)
 ENCODINGS = st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "cp1252"])

@@ -18,8 +18,8 @@ from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of, save
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputMissingError, OutputError
-from map_reduce.inputs import stores
 from map_reduce.job import Files
+from map_reduce.readers.storage import remote
 from map_reduce.workers.reading import batches_of
 
 pytestmark = pytest.mark.long
@@ -43,7 +43,7 @@ def storage_options() -> Iterator[dict[str, Any]]:
             # Anonymous: or else gcsfs looks for credentials elsewhere.
             yield {"endpoint_url": f"http://127.0.0.1:{port}", "token": "anon"}
         finally:
-            stores.disconnect()
+            remote.disconnect()
             server.stop()
 
 
@@ -53,7 +53,7 @@ def test_files_are_found_cut_and_read(
     import fsspec
 
     monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(stores, "RANGE_BYTES_MIN", 1000)
+    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)
     files.pipe_file("books/logs/b.txt", b"one\ntwo\n")

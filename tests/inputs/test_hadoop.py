@@ -26,8 +26,7 @@ from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of, save
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.inputs import stores
-from map_reduce.inputs import stores as clients
+from map_reduce.readers.storage import hdfs, remote
 
 pytestmark = [
     pytest.mark.slow,
@@ -71,8 +70,8 @@ def root(server: Hadoop, request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def files(server: Hadoop) -> Any:
     """The file system, to put files there."""
-    options = clients.class_of("hdfs")._get_kwargs_from_urls(server.address)
-    files = clients.file_system("hdfs", options, (20, 20))
+    options = hdfs.class_of("hdfs")._get_kwargs_from_urls(server.address)
+    files = hdfs.file_system("hdfs", options, (20, 20))
     table = io.BytesIO()
     parquet.write_table(pyarrow.table({"city": ["Rome", "Oslo"], "amount": [3, 4]}), table)
     for path, data in {
@@ -148,7 +147,7 @@ def test_a_node_that_ends_while_its_file_is_read(
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()
-    monkeypatch.setattr(stores, "PAUSES_S", (0.01,))
+    monkeypatch.setattr(remote, "PAUSES_S", (0.01,))
     with pytest.raises(InputUnreadableError, match="after several tries: "):
         lines.extend(records)
     assert lines == WORDS.splitlines()[: len(lines)]

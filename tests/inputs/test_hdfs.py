@@ -23,9 +23,10 @@ from map_reduce.client import text as text_module
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
-from map_reduce.inputs import stores
 from map_reduce.job import Csv
 from map_reduce.messages import Split
+from map_reduce.readers.storage import hdfs as storage_hdfs
+from map_reduce.readers.storage import remote
 
 LINES = [f"line {number} of a book" for number in range(2000)]
 TEXT = "\n".join(LINES).encode()
@@ -41,9 +42,9 @@ def module_hdfs() -> Iterator[HdfsServer]:
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
     monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(stores, "RANGE_BYTES_MIN", 1000)
-    monkeypatch.setattr(stores, "PAUSES_S", (0.001, 0.001))
-    monkeypatch.setitem(stores._QUICK, "dfs.client.failover.sleep.base.millis", "1")
+    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
+    monkeypatch.setattr(remote, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setitem(storage_hdfs._QUICK, "dfs.client.failover.sleep.base.millis", "1")
     module_hdfs.renew()
     return module_hdfs
 
@@ -83,8 +84,8 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
 def test_a_failed_request_to_a_data_node_is_repeated(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stores.disconnect()
-    monkeypatch.setattr(stores, "ANSWER_S_MAX", 0.3)
+    remote.disconnect()
+    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.3)
     hdfs.files = {"a.txt": b"few"}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.failing["a.txt"] = 2, how
@@ -93,7 +94,7 @@ def test_a_failed_request_to_a_data_node_is_repeated(
     said = "within 0.3 s" if how == "silent" else ""
     with pytest.raises(InputUnreadableError, match=f"a.txt', after several tries: .*{said}"):
         read(splits)
-    stores.disconnect()
+    remote.disconnect()
 
 
 def test_a_file_is_what_it_was_at_submission(hdfs: HdfsServer) -> None:
@@ -142,7 +143,7 @@ class LocalHadoop:
 def test_addresses_by_hadoops_own_library(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stores.disconnect()
+    remote.disconnect()
     monkeypatch.setattr(pyarrow_fs, "HadoopFileSystem", LocalHadoop)
     monkeypatch.setitem(sys.modules["fsspec.registry"]._registry, "hdfs", HadoopFileSystem)
     monkeypatch.setattr(LocalHadoop, "folder", str(tmp_path))
@@ -162,4 +163,4 @@ def test_addresses_by_hadoops_own_library(
     (tmp_path / "logs" / "a b.txt").write_bytes(TEXT + b"!")
     with pytest.raises(InputChangedError, match=r"a b\.txt has changed"):
         read(splits)
-    stores.disconnect()
+    remote.disconnect()

@@ -22,9 +22,9 @@ from map_reduce.client import text as cutting
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.errors import InputUnreadableError
-from map_reduce.inputs import files
-from map_reduce.inputs.files import packing_of
 from map_reduce.messages import TextFormat
+from map_reduce.readers import split_reader
+from map_reduce.readers.storage.compression import packing_of
 from map_reduce.workers.reading import Unread, batches_of, name_of
 
 if sys.version_info >= (3, 14):
@@ -225,7 +225,7 @@ TEXT = "\n".join(LINES).encode()
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
     monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 2000)
-    monkeypatch.setattr(files, "PIECE_BYTES", 5000)
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
 
 
 def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:

@@ -24,9 +24,9 @@ from map_reduce.client.inputs import ItemInput, read_input
 from map_reduce.client.samples import picked_rows
 from map_reduce.client.text import file_plan
 from map_reduce.errors import ConfigError, InputError, InputTypeError
-from map_reduce.inputs import tables
-from map_reduce.inputs.frames import FrameRows
 from map_reduce.job import Files, Parquet
+from map_reduce.readers import tables
+from map_reduce.readers.frames import FrameRows
 
 DAY = datetime.datetime(2024, 2, 29, 12, 0, 0, 1)
 

@@ -17,8 +17,8 @@ import pytest
 
 from map_reduce import Options, Parquet, ServerInterface, maps, reducers
 from map_reduce.errors import OutputError
-from map_reduce.inputs import placeholders
-from map_reduce.inputs.frames import FrameRows
+from map_reduce.readers import placeholders
+from map_reduce.readers.frames import FrameRows
 from map_reduce.testing import sequential
 from map_reduce.writers.arrow import table_of
 from map_reduce.writers.text import line_of

@@ -20,8 +20,8 @@ from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputUnreadableError, OutputError
-from map_reduce.inputs import stores
 from map_reduce.messages import FileText, TextFormat
+from map_reduce.readers.storage import remote
 from map_reduce.workers.reading import batches_of
 
 TEXT = b"one\ntwo\n"
@@ -30,12 +30,12 @@ TEXT = b"one\ntwo\n"
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a server that never answers. There the limits are short."""
-    monkeypatch.setattr(stores, "ANSWER_S_MAX", 0.1)
-    monkeypatch.setattr(stores, "LIST_S_MAX", 0.1)
-    monkeypatch.setattr(stores, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.1)
+    monkeypatch.setattr(remote, "LIST_S_MAX", 0.1)
+    monkeypatch.setattr(remote, "PAUSES_S", (0.001,))
     with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
-    stores.disconnect()
+    remote.disconnect()
     for thread in threading.enumerate():
         if thread.name == "map-reduce-store":
             thread.join()  # the server is gone, so it ends with an error
@@ -100,7 +100,7 @@ def records(address: str) -> list[Any]:
 @pytest.mark.parametrize("what", ["connect", "info", "read"])
 def test_no_read_waits_forever(mute: str, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert records(mute) == ["one", "two"]
-    stores.disconnect()
+    remote.disconnect()
     monkeypatch.setattr(Mute, "mute", {what})
     with pytest.raises(InputUnreadableError, match=r"a\.txt'.*: no answer within 0\.1 s. Check"):
         records(mute)
@@ -120,7 +120,7 @@ def test_a_file_that_is_fetched_whole_has_to_grow(
 ) -> None:
     monkeypatch.setattr(Mute, "mute", {"get"})
     with pytest.raises(InputUnreadableError, match="no answer within"):
-        stores.fetched(FileText(mute, 0, 0, 0, 0, 0, TextFormat()))
+        remote.fetched(FileText(mute, 0, 0, 0, 0, 0, TextFormat()))
 
 
 def test_ftp_waits_for_a_greeting(silent: str) -> None:

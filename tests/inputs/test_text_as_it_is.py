@@ -17,10 +17,10 @@ from map_reduce.client import text as text_module
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.errors import InputEncodingError
-from map_reduce.inputs import files as files_module
-from map_reduce.inputs.rows import Undecodable, line_ends, look
 from map_reduce.job import Files
 from map_reduce.messages import BlockRef, BlockText, Split, TextFormat
+from map_reduce.readers import split_reader
+from map_reduce.readers.lines import Undecodable, line_ends, look
 from map_reduce.workers.reading import batches_of
 
 MARKED = ["utf-8-sig", "utf-16", "utf-32"]
@@ -48,7 +48,7 @@ def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(text_module, name, split_bytes)
     patch.setattr(line_starts, "READ_BYTES", read_bytes)
-    patch.setattr(files_module, "PIECE_BYTES", read_bytes)
+    patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
 
 
 def records(path: Path, **how: Any) -> list[tuple[int, Any]]:

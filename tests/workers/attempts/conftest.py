@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from map_reduce.inputs import rows
+from map_reduce.readers import lines
 from map_reduce.util import native
 from map_reduce.workers import calling as map_side
 from map_reduce.workers import keys as groups
@@ -42,5 +42,5 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
             for module in (groups, map_side, pair_sides, partitioned, shortcuts, summing, spilling):
                 patch.setattr(module, "compiled", None)
             patch.setattr(reading, "_on_demand", lambda data: None)
-            patch.setattr(rows, "lines_of", native.python_lines_of)
+            patch.setattr(lines, "lines_of", native.python_lines_of)
         yield

@@ -13,9 +13,9 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of, run_job
 from test_execution_read import file_split
 
-from map_reduce.inputs import files
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
 from map_reduce.pickling import dumps
+from map_reduce.readers import split_reader
 from map_reduce.util.native import compiled
 from map_reduce.workers import calling as map_side
 from map_reduce.workers.attempt import GC_THRESHOLD
@@ -33,7 +33,7 @@ COUNTING = LoadedFunctions(
 
 
 def test_the_tracker_tells_the_very_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "PIECE_BYTES", 4)
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", 4)
     tracker = Tracker()
     seen = []
 

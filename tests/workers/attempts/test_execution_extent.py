@@ -17,8 +17,8 @@ from test_execution_read import file_split
 from test_execution_spill import Tight
 
 from map_reduce import counter, reducers
-from map_reduce.inputs import files
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, Rest, Skipping, Split, WholeWork
+from map_reduce.readers import split_reader
 from map_reduce.workers import calling as map_side
 from map_reduce.workers.calling import Tracker
 from map_reduce.workers.functions import LoadedFunctions, prepared
@@ -148,7 +148,7 @@ def test_records_given_back_are_mapped_by_others_once(
 def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], records: int) -> None:
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(files, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "PIECE_BYTES", piece)
         patch.setattr(map_side, "RECORDS_AT_FIRST", records)
         path = here / "text"
         path.write_text("\n".join(lines))

@@ -22,8 +22,6 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.inputs import files
-from map_reduce.inputs.rows import look
 from map_reduce.messages import (
     BlockItems,
     BlockRef,
@@ -36,6 +34,8 @@ from map_reduce.messages import (
     WholeWork,
 )
 from map_reduce.pickling import dumps
+from map_reduce.readers import split_reader
+from map_reduce.readers.lines import look
 from map_reduce.workers.functions import LoadedFunctions
 from map_reduce.workers.port import LocalInput
 from map_reduce.workers.reading import batches_of, name_of
@@ -96,7 +96,7 @@ def test_lines_are_those_of_the_text(
     text: str, piece: int, compression: str, encoding: str
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(files, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "PIECE_BYTES", piece)
         path = here / "file"
         path.write_bytes(PACKERS[compression](text.encode(encoding)))
         split = file_split(path, encoding=encoding, compression=compression)
@@ -120,7 +120,7 @@ def test_splits_of_a_file_give_its_lines_with_their_true_numbers(
     bounds = sorted({0, len(data), *(ends[cut % len(ends)] for cut in cuts)})
     form, _ = look(data, TextFormat(), "/f")
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(files, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "PIECE_BYTES", piece)
         path = here / "file"
         path.write_bytes(data)
         of_file, of_blocks = [], []
@@ -195,7 +195,7 @@ def test_bytes_that_are_not_text(
     offset: int,
     byte: str,
 ) -> None:
-    monkeypatch.setattr(files, "PIECE_BYTES", piece)
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", piece)
     path = tmp_path / "file.txt"
     path.write_bytes(data)
     with pytest.raises(InputEncodingError) as caught:
@@ -281,7 +281,7 @@ def test_a_file_that_changed_before_it_was_read(tmp_path: Path) -> None:
 def test_a_file_that_changes_while_it_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "PIECE_BYTES", 2)
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", 2)
     path = tmp_path / "file"
     for change in (b"a\nb\nc\n", b"a\n", b"x\ny\n"):
         path.write_bytes(b"a\nb\n")
@@ -325,7 +325,7 @@ def test_input_errors_become_outcomes_that_name_the_node(tmp_path: Path) -> None
 def test_lines_can_be_read_again_and_by_place_and_errors_after_them_are_placed_right(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "PIECE_BYTES", 12)
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", 12)
     path = tmp_path / "text"
     path.write_bytes(b"one\ntwo\nsix\n" + b"ten \xff\n")
     batches = batches_of(file_split(path), None)

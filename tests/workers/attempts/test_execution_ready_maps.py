@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from map_reduce import maps, reducers
-from map_reduce.inputs import files
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -30,6 +29,7 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.readers import split_reader
 from map_reduce.util import native
 from map_reduce.workers import attempt as attempts
 from map_reduce.workers import shortcuts
@@ -124,7 +124,7 @@ def split_of(path: Path, **format: Any) -> FileText:
 @example(b"aB\n" * 40 + b"B\n" * 40, maps.matches("a"), reducers.count, 0, 16)
 def test_the_same_as_by_calls(text, function, reduce, partitions, piece_bytes):
     with folder() as here, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(files, "PIECE_BYTES", piece_bytes)
+        patch.setattr(split_reader, "PIECE_BYTES", piece_bytes)
         path = here / "text"
         path.write_bytes(text)
         quickly = run(function, reduce, split_of(path), partitions)

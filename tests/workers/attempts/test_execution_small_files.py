@@ -21,7 +21,6 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.inputs import files
 from map_reduce.messages import (
     BadRecord,
     Failed,
@@ -33,6 +32,7 @@ from map_reduce.messages import (
     WholeWork,
     size_bytes_of,
 )
+from map_reduce.readers import split_reader
 from map_reduce.workers.calling import Tracker
 from map_reduce.workers.functions import LoadedFunctions, prepared
 from map_reduce.workers.reading import batches_of, name_of
@@ -67,7 +67,7 @@ def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
     contents: list[str], piece: int, compression: str, encoding: str, keep_bad: bool
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(files, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "PIECE_BYTES", piece)
         packed = [PACKERS[compression](text.encode(encoding)) for text in contents]
         paths = written(here, *packed)
         split = split_of(paths, encoding=encoding, compression=compression)

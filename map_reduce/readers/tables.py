@@ -33,13 +33,13 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
-from map_reduce.inputs.files import packing_of
-from map_reduce.inputs.frames import bad_row_error, rows_of
-from map_reduce.inputs.rows import FoundRecords, Lines, PieceAt, RecordKind, Undecodable
 from map_reduce.messages.work import FileText
+from map_reduce.readers.frames import bad_row_error, rows_of
+from map_reduce.readers.lines import FoundRecords, Lines, PieceAt, RecordKind, Undecodable
+from map_reduce.readers.storage.compression import packing_of
 
 if TYPE_CHECKING:
-    from map_reduce.inputs.files import OpenFile
+    from map_reduce.readers.storage.local import OpenFile
 
 GROUP_PARTS_MAX = 8
 """How many parts a group is cut into. For each part, a worker also reads the ones before it."""
@@ -81,7 +81,7 @@ class TableRows(RecordKind):
     def pieces(self, file: OpenFile, split: FileText, piece_bytes: int) -> Iterator[PieceAt]:
         """Yield the rows of a split as frames of about ``piece_bytes`` or more."""
         table = _opened(file, split, self.rows.columns)
-        from map_reduce.inputs.arrow_values import simplified  # needs pyarrow, which is there now
+        from map_reduce.readers.arrow_values import simplified  # needs pyarrow, which is there now
 
         of_folders = columns_of_folders(
             split.path, self.rows.columns or None, table.names, self.rows.texts
@@ -152,7 +152,7 @@ class TableBatches(TableRows):
 
 def _dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
     """Return the rows of a batch; :class:`Undecodable` for bad ones, if ``lines`` keep those."""
-    from map_reduce.inputs.arrow_values import column_values
+    from map_reduce.readers.arrow_values import column_values
 
     problems: dict[int, str] = {}
     columns = [
@@ -407,7 +407,7 @@ class _ParquetTable(_Table):
         self._int96: list[str] = []
         if any(column.physical_type == "INT96" for column in self._file.schema):
             self._coarse = opened(metadata=metadata, coerce_int96_timestamp_unit="us")
-            from map_reduce.inputs.int96 import doubtful_columns
+            from map_reduce.readers.int96 import doubtful_columns
 
             doubtful = doubtful_columns(self._file, self._coarse)
             self._int96 = [name for name in doubtful if not columns or name in columns]
@@ -423,7 +423,7 @@ class _ParquetTable(_Table):
         batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
         if not self._int96:
             return batches
-        from map_reduce.inputs.int96 import is_from_pyarrow, with_right_units
+        from map_reduce.readers.int96 import is_from_pyarrow, with_right_units
 
         coarse = self._coarse.iter_batches(columns=self._int96, **options)
         return with_right_units(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
@@ -459,7 +459,7 @@ class _ArrowTable(_Table):
 
 def _opened(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> _Table:
     """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
-    from map_reduce.inputs.files import OpenFile
+    from map_reduce.readers.storage.local import OpenFile
 
     path, size = split.path, split.file_size
     first = file.read_at(0, 512)

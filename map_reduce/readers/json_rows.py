@@ -1,16 +1,4 @@
-"""Reads records that are not lines: of several lines, with a separator of their own, or JSON items.
-
-A line itself, or the one before it, shows whether a record of several lines begins there. So a text
-can be cut at any line, and the cut moved to the next record.
-
-The end of an item of a JSON array can be found only by reading everything before it. So each worker
-searches a large array from its beginning. That takes little time compared to mapping the items.
-
-Many items are checked at once: the text from an item's beginning up to a bracket or comma consists
-of complete items if it is valid JSON in its own brackets. If that fails, as at the end of an array
-or if the text is valid only for Python's parser, items are read one by one. Strings in JSON never
-contain a raw line end, so an item can be put on one line.
-"""
+"""Reads JSON values, from lines or from one long array."""
 
 from __future__ import annotations
 
@@ -23,152 +11,26 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.inputs.rows import (
+from map_reduce.errors import (
+    InputUnreadableError,
+    shortened,
+)
+from map_reduce.messages.base import json_decoder
+from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.readers.lines import (
     FoundRecords,
     Lines,
     PieceAt,
     RecordKind,
     Undecodable,
-    decode_leniently,
-    is_safe,
-    readable,
+    bad_record,
 )
-from map_reduce.messages.base import json_decoder
-from map_reduce.messages.work import Rows, TextFormat
-
-
-class Separated(RecordKind):
-    """The text between two separators, which replace line ends. Empty records are left out."""
-
-    unit = "record"
-
-    def asked(self, format: TextFormat) -> TextFormat:
-        return msgspec.structs.replace(format, line_end=self.rows.separator)
-
-    def begin(
-        self, first: bytes, format: TextFormat, start: int, path: str
-    ) -> tuple[TextFormat, int, int]:
-        if not is_safe(format):
-            raise InputEncodingError(
-                f"in {format.encoding}, {format.line_end!r} can be part of a letter, so it cannot "
-                f"separate records; save {path!r} in UTF-8, for example with iconv"
-            )
-        return super().begin(first, format, start, path)
-
-    def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
-            if "" in texts:
-                kept = [at for at, text in enumerate(texts) if text != ""]
-                numbers, texts = [numbers[at] for at in kept], [texts[at] for at in kept]
-            if texts:
-                yield numbers, texts, bytes_in
-
-
-class Grouped(RecordKind):
-    """Lines up to the next one that begins a record, or to a separating line, which is in none."""
-
-    follows_lines = False
-
-    def __init__(self, rows: Rows) -> None:
-        super().__init__(rows)
-        self._separates = not rows.begin
-        pattern = re.escape(rows.separator) + r"\Z" if self._separates else rows.begin
-        self._match = re.compile(pattern).match
-
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        held: list[bytes] = []
-        before = 0
-        for data, bytes_in in lines.whole(pieces):
-            cut = self._last_cut(lines, data)
-            if cut is not None and (cut or held):
-                yield b"".join((*held, data[:cut])), bytes_in if cut else before
-                held, data = [], data[cut:]
-            held.append(data)
-            before = bytes_in
-        if rest := b"".join(held):
-            yield rest, before
-
-    def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
-        held: list[Any] = []  # lines of a record that can continue
-        first = bytes_in = 0
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
-            keys: list[int] = []
-            values: list[Any] = []
-            at = 0
-            for mark in self._marks(lines, texts):
-                if held or mark > at:
-                    keys.append(first if held else numbers[at])
-                    values.append(_joined(held + texts[at:mark]))
-                    held = []
-                at = mark + self._separates
-            if at < len(texts):
-                first = first if held else numbers[at]
-                held += texts[at:]
-            if any(value == "" for value in values):
-                keys = [key for key, value in zip(keys, values, strict=True) if value != ""]
-                values = [value for value in values if value != ""]
-            if values:
-                yield keys, values, bytes_in
-        if held and (value := _joined(held)) != "":
-            yield [first], [value], bytes_in
-
-    def skip(
-        self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
-    ) -> tuple[int, int]:
-        size_bytes = skipped = 0
-        for line in lines:
-            is_mark = self._is_mark(line, format)
-            if is_mark and not self._separates:
-                break
-            size_bytes += len(line)
-            skipped += 1
-            if is_mark:
-                break
-        return size_bytes, skipped
-
-    def _marks(self, lines: Lines, texts: list[Any]) -> list[int]:
-        """The positions of lines that begin or separate records."""
-        match = self._match
-        if lines.keep_bad:
-            texts = [readable(text, lines.format.encoding) for text in texts]
-        if self._separates:
-            separator = self.rows.separator
-            return [at for at, text in enumerate(texts) if text == separator]
-        return [at for at, text in enumerate(texts) if match(text)]
-
-    def _is_mark(self, line: bytes, format: TextFormat) -> bool:
-        text = decode_leniently(line, format).removesuffix(format.line_end)
-        return self._match(text.removesuffix("\r")) is not None
-
-    def _last_cut(self, lines: Lines, data: bytes) -> int | None:
-        """Where the last record in some lines begins, or None if none begins there."""
-        end = len(data)
-        while end:
-            start = lines.ends.last(data, end - len(lines.ends.mark))
-            if self._is_mark(data[start:end], lines.format):
-                return end if self._separates else start
-            end = start
-        return None
-
-
-def _joined(lines: list[Any]) -> Any:
-    """Join a record's lines without empty ones at its end. An invalid line replaces the record."""
-    try:
-        text = "\n".join(lines)
-    except TypeError:
-        return next(line for line in lines if type(line) is Undecodable)
-    return text.rstrip("\n")
-
 
 # ------------------------------------------------------------------ items of JSON arrays
 
 
 ITEM_LETTERS_MAX = 256 << 20
+
 CUT_OFF_LETTERS = 64
 """An error this close to the end of the text may disappear when more is read."""
 
@@ -180,8 +42,10 @@ TRIES = 8
 
 _ENDS = {"{": "}", "[": "]"}
 _SPACE = re.compile(r"[ \t\n\r]*")
+
 _REST_OF_NUMBER = re.compile(r"[-+.eE\d]*")
 """A text that was read up to ``1.`` or ``1e`` has only a part of the number."""
+
 _LINE_ENDS = str.maketrans("\r\n", "  ")
 
 
@@ -346,3 +210,97 @@ class _Array:
             "is a JSON value, pass JsonLines(…); if the array is inside an object, pass "
             'json.load(open(…))["name"]'
         )
+
+
+# ---------------------------------------------------------------------- a value in each line
+
+
+_JSON_MARKS = "\ufeff\x1e\0"
+"""What can precede a value: byte-order marks in joined files, signs of JSON text sequences, and the
+zeros that a log has after a crash, or if it was emptied while a program wrote to it."""
+
+_SPACE_2 = " \t\r\n\x1a" + _JSON_MARKS
+"""With the mark that Windows' copy command writes at the end of joined files."""
+
+
+class ValueLine(RecordKind):
+    """A value in each line that is not empty."""
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[FoundRecords]:
+        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+            try:
+                values = self.parse_all(texts)
+            except Exception:  # noqa: BLE001  each line shows below what is wrong with it
+                pairs = [
+                    (number, text if type(text) is Undecodable else self.parse(lines, number, text))
+                    for number, text in zip(numbers, texts, strict=True)
+                    if type(text) is Undecodable or text.strip(_SPACE_2)
+                ]
+                numbers, values = [number for number, _ in pairs], [value for _, value in pairs]
+            if values:
+                yield numbers, values, bytes_in
+
+    def parse_all(self, texts: list[Any]) -> list[Any]:
+        """Return the values of all lines, or raise anything if one is empty or not as it should be;
+        for kinds that have a quick way."""
+        raise NotImplementedError
+
+    def parse(self, lines: Lines, number: int, text: str) -> Any:
+        """Return the value of a line, or what :func:`bad_record` returns."""
+        raise NotImplementedError
+
+
+class JsonLine(ValueLine):
+    """A JSON value in each line that is not empty."""
+
+    def parse_all(self, texts: list[Any]) -> list[Any]:
+        decode = msgspec.json.Decoder().decode
+        return [decode(text) for text in texts]
+
+    def parse(self, lines: Lines, number: int, text: str) -> Any:
+        return _json(lines, number, text)
+
+
+class JsonItem(JsonLine):
+    """The same for lines that were made from an array's items."""
+
+    unit = "item"
+
+
+class ArrayItems(JsonItem):
+    """The items of a JSON array."""
+
+    is_cut = False
+    is_scanned = True
+
+    def unwrapped(
+        self, lines: Lines, pieces: Iterable[PieceAt]
+    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+
+        return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), item_lines(lines, pieces)
+
+
+_BY_LINES = "If it has several values, put each on a line, for example with jq -c . FILE"
+
+
+def _json(lines: Lines, number: int, text: str) -> Any:
+    """Parse with Python's json module, which also accepts NaN and halves of emojis."""
+    import json  # late: few jobs need it
+
+    try:
+        return json.loads(text.lstrip(_JSON_MARKS))
+    except (ValueError, RecursionError) as error:
+        why = f"is not valid JSON ({error})"
+        rest = text[error.pos :].strip() if isinstance(error, json.JSONDecodeError) else "?"
+        if error.args[0].startswith("Extra data") and rest == ",":
+            why += ". Remove the comma at its end, for example with sed 's/,$//' FILE"
+        elif error.args[0].startswith("Extra data") and rest[0] in "{[":
+            why += f". {_BY_LINES}"
+        elif number and not rest:
+            why += ". It is cut off: perhaps the file is not complete, or is still being written"
+        elif not rest and (begin := text.lstrip()[0]) in "[{":
+            how = "JsonArray(…)" if begin == "[" else f"json.load(open(…)). {_BY_LINES}"
+            why += f". The file seems to be one JSON value over several lines; pass {how}"
+        return bad_record(lines, number, text, why)

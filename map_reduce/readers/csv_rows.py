@@ -25,20 +25,21 @@ import msgspec
 
 from map_reduce.counters import STRAY_QUOTES, counter
 from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.inputs.csv_quotes import (
+from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.readers.csv_quotes import (
     QuotedFields,
     has_separators,
     swallows_rows,
     with_doubled_quotes,
 )
-from map_reduce.inputs.csv_separator import (
+from map_reduce.readers.csv_separator import (
     QUOTED_TO_END,
     SEPARATORS,
     csv_reader,
     detect_separator,
     with_space,
 )
-from map_reduce.inputs.rows import (
+from map_reduce.readers.lines import (
     LOOK_BYTES,
     FoundRecords,
     LineEnds,
@@ -53,7 +54,6 @@ from map_reduce.inputs.rows import (
     quotes,
     readable,
 )
-from map_reduce.messages.work import Rows, TextFormat
 
 ROW_LINES_MAX = 1 << 20
 ROW_BYTES_MAX = 64 << 20
@@ -155,7 +155,7 @@ def after_header(
     """The format with the columns from the first CSV row, and the byte and line after that row.
 
     Raises:
-        InputEncodingError, InputUnreadableError: see :func:`map_reduce.inputs.rows.begin`.
+        InputEncodingError, InputUnreadableError: see :func:`map_reduce.readers.kinds.begin`.
     """
     rows = format.rows
     ends = line_ends(format)

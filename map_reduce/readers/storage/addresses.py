@@ -16,12 +16,18 @@ from typing import TypeVar
 from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
-from map_reduce.inputs import stores, table_folders
-from map_reduce.inputs.content_encoding import decoded
-from map_reduce.inputs.patterns import PathPattern, without_temporary
-from map_reduce.inputs.stores import FolderError, RemoteStore, StoredFile, WebStore, store_of
-from map_reduce.inputs.web_listing import path_below, with_credentials
 from map_reduce.messages.work import Storage
+from map_reduce.readers.storage import remote, table_folders
+from map_reduce.readers.storage.content_encoding import decoded
+from map_reduce.readers.storage.patterns import PathPattern, without_temporary
+from map_reduce.readers.storage.remote import (
+    FolderError,
+    RemoteStore,
+    StoredFile,
+    WebStore,
+    store_of,
+)
+from map_reduce.readers.storage.web_listing import path_below, with_credentials
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.redaction import redact_address
 
@@ -117,7 +123,7 @@ class _FileSearch:
         self._pattern = pattern
         self._warnings: list[str] = []
         self._folders: set[_Names] = set()  # all that were seen
-        self._until_s = time.monotonic() + stores.LIST_S_MAX
+        self._until_s = time.monotonic() + remote.LIST_S_MAX
 
     def matches(self, *, of_tables: bool) -> FoundFiles:
         """Return the matching files. Raises as :func:`find`."""
@@ -156,7 +162,7 @@ class _FileSearch:
         try:
             return self._list(folder)
         except InputError as error:
-            if folder.path and not stores.is_temporary(error):
+            if folder.path and not remote.is_temporary(error):
                 self._warnings.append(f"the files of a folder are left out: {error}")
             elif not isinstance(error, InputMissingError):
                 raise
@@ -164,9 +170,9 @@ class _FileSearch:
 
     def _check_time(self) -> None:
         if time.monotonic() > self._until_s:
-            raise stores.temporary(
+            raise remote.temporary(
                 f"the files of {redact_address(self._store.address)!r} were not listed within "
-                f"{stores.LIST_S_MAX:g} s; pass several narrower patterns"
+                f"{remote.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
     def _refuse_versioned_tables(self, paths: Sequence[str]) -> None:
@@ -208,7 +214,7 @@ class _StoreSearch(_FileSearch):
             root, parts = address, ["**"]
         else:
             root, parts = _split(address, "*?[", len(self._server))
-        if len(root) < len(self._server) and address.partition("://")[0] in stores.OBJECT_STORES:
+        if len(root) < len(self._server) and address.partition("://")[0] in remote.OBJECT_STORES:
             raise InputUnreadableError(
                 f"{redact_address(address)!r} has a wildcard in the name of its bucket; pass a "
                 "pattern for each bucket"
@@ -230,7 +236,7 @@ class _StoreSearch(_FileSearch):
         if file.size == 0:
             return b""
         try:
-            store = store_of(file.address, stores.storage_for(file, self._store.storage))
+            store = store_of(file.address, remote.storage_for(file, self._store.storage))
             return store.head(
                 min(table_folders.MAGIC_BYTES, file.size or table_folders.MAGIC_BYTES)
             )
@@ -241,7 +247,7 @@ class _StoreSearch(_FileSearch):
         path = folder.file.address[len(self._server) :]
         prefix = "" if folder.path else self._pattern.prefix
         is_deep = bool(prefix) or self._pattern.is_recursive(folder.path)
-        is_key = self._server.partition("://")[0] in stores.OBJECT_STORES  # each slash counts
+        is_key = self._server.partition("://")[0] in remote.OBJECT_STORES  # each slash counts
         start = f"{path if is_key else path.rstrip('/')}/".lstrip("/")
         entries = []
         address = folder.file.address if folder.path else ""
@@ -250,7 +256,7 @@ class _StoreSearch(_FileSearch):
             name = info["name"].lstrip("/")
             below = name.removeprefix(start).rstrip("/")
             if name.startswith(start) and below and (is_folder or not name.endswith("/")):
-                file = stores.listed_file(f"{folder.file.address}/{below}", info)
+                file = remote.listed_file(f"{folder.file.address}/{below}", info)
                 entries.append(_ListedEntry((*folder.path, *below.split("/")), file, is_folder))
         return entries
 
@@ -265,7 +271,7 @@ class _StoreSearch(_FileSearch):
                 return None
             listing = self._store.listing(folder.removeprefix(self._server))
         except InputError as error:
-            if stores.is_temporary(error):
+            if remote.is_temporary(error):
                 raise
             return None
         return [info["name"].rstrip("/").rpartition("/")[2] for info in listing] or None
@@ -315,7 +321,7 @@ class _WebSearch(_FileSearch):
 
     def _list(self, folder: _ListedEntry) -> list[_ListedEntry]:
         if len(folder.path) > DEPTH_MAX:
-            raise stores.temporary(
+            raise remote.temporary(
                 f"the folders of {redact_address(self._root)!r} are more than {DEPTH_MAX} deep, so "
                 "their links probably form a circle; pass a pattern without **"
             )
@@ -359,7 +365,7 @@ class _WebSearch(_FileSearch):
             try:
                 _, more = self._web.page(self._authorised(page))
             except InputError as error:
-                raise stores.temporary(f"a page of the list of files is missing: {error}") from None
+                raise remote.temporary(f"a page of the list of files is missing: {error}") from None
             is_new = any(link not in links and path_below(moved_to, link) for link in more.entries)
             links |= dict.fromkeys(more.entries)
             waiting += [(page, 0 if is_new else empty_pages + 1) for page in more.pages]
@@ -389,7 +395,7 @@ class _WebSearch(_FileSearch):
         if not self._pattern.enters(entry.path):
             return entry
         file = self._look(entry.file)
-        if file.error is not None and stores.is_temporary(file.error):
+        if file.error is not None and remote.is_temporary(file.error):
             raise file.error
         return entry._replace(is_folder=self._is_folder(file))
 

@@ -11,7 +11,7 @@ can be split into lines, but must be decoded from its beginning.
 
 Each kind of record is a class, here or in its own module, which is imported only if there are such
 records. To add a kind: write a class, add its name to :data:`_KINDS`, and define what users write
-in ``files.py``. ``tests/integration/test_input_kinds.py`` shows what is still missing.
+in ``split_reader.py``. ``tests/integration/test_input_kinds.py`` shows what is still missing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from typing import Any
 import msgspec
 
 from map_reduce.errors import (
-    ClusterError,
     InputEncodingError,
     InputError,
     InputUnreadableError,
@@ -50,6 +49,7 @@ _MARKS = (
 )
 _FIRST_BYTES = {mark[0] for mark, _ in _MARKS}
 _WIDE = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}
+
 _CARRYING = ("utf_7", "hz", "iso2022")
 """The beginnings of the names of encodings in which a byte's meaning depends on earlier ones."""
 
@@ -422,6 +422,7 @@ def _at(error: UnicodeError) -> str:
 
 _CONTROLS = bytes({*range(32)} - {*b"\t\n\v\f\r\x1a\x1b"})
 _AROUND = 1 << 10
+
 _OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
 """In Western European words, characters beyond ASCII are rarely next to one another."""
 
@@ -470,7 +471,7 @@ class RecordKind:
         unit: what the numbers of records count, in words; "" if a file is one record, with its path
             as the key.
         is_text: whether they are text, which can be packed and has an encoding.
-        is_table: whether this is a :class:`~map_reduce.inputs.tables.TableRows`.
+        is_table: whether this is a :class:`~map_reduce.readers.tables.TableRows`.
         is_cut: whether a file can be cut between records.
         is_scanned: whether a worker reads everything before its part of a file.
         follows_lines: whether records end at line ends, whatever these are.
@@ -547,211 +548,3 @@ class RecordKind:
                 :func:`lines_backwards` yields them; none if :meth:`sign` is not in them.
         """
         return 0, 0
-
-
-def kind_of(format: TextFormat) -> RecordKind:
-    return _made(format.rows)
-
-
-def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
-    """Detect a text's format from its first bytes, and the byte and line where its records begin.
-    :func:`look` does the same for lines.
-
-    Raises:
-        InputEncodingError: see :func:`look`.
-        InputUnreadableError: the columns of CSV cannot be separated, or have no unique names.
-    """
-    kind = kind_of(format)
-    if not kind.is_text:
-        return format, 0, 0
-    format, start = look(first, kind.asked(format), path)
-    return (format, start, 0) if start == len(first) else kind.begin(first, format, start, path)
-
-
-# ---------------------------------------------------------------------- a value in each line
-
-
-_JSON_MARKS = "\ufeff\x1e\0"
-"""What can precede a value: byte-order marks in joined files, signs of JSON text sequences, and the
-zeros that a log has after a crash, or if it was emptied while a program wrote to it."""
-
-_SPACE = " \t\r\n\x1a" + _JSON_MARKS
-"""With the mark that Windows' copy command writes at the end of joined files."""
-
-
-class ValueLine(RecordKind):
-    """A value in each line that is not empty."""
-
-    def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
-            try:
-                values = self.parse_all(texts)
-            except Exception:  # noqa: BLE001  each line shows below what is wrong with it
-                pairs = [
-                    (number, text if type(text) is Undecodable else self.parse(lines, number, text))
-                    for number, text in zip(numbers, texts, strict=True)
-                    if type(text) is Undecodable or text.strip(_SPACE)
-                ]
-                numbers, values = [number for number, _ in pairs], [value for _, value in pairs]
-            if values:
-                yield numbers, values, bytes_in
-
-    def parse_all(self, texts: list[Any]) -> list[Any]:
-        """Return the values of all lines, or raise anything if one is empty or not as it should be;
-        for kinds that have a quick way."""
-        raise NotImplementedError
-
-    def parse(self, lines: Lines, number: int, text: str) -> Any:
-        """Return the value of a line, or what :func:`bad_record` returns."""
-        raise NotImplementedError
-
-
-class JsonLine(ValueLine):
-    """A JSON value in each line that is not empty."""
-
-    def parse_all(self, texts: list[Any]) -> list[Any]:
-        decode = msgspec.json.Decoder().decode
-        return [decode(text) for text in texts]
-
-    def parse(self, lines: Lines, number: int, text: str) -> Any:
-        return _json(lines, number, text)
-
-
-class JsonItem(JsonLine):
-    """The same for lines that were made from an array's items."""
-
-    unit = "item"
-
-
-class ArrayItems(JsonItem):
-    """The items of a JSON array."""
-
-    is_cut = False
-    is_scanned = True
-
-    def unwrapped(
-        self, lines: Lines, pieces: Iterable[PieceAt]
-    ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        from map_reduce.inputs.entries import item_lines
-
-        return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), item_lines(lines, pieces)
-
-
-_BY_LINES = "If it has several values, put each on a line, for example with jq -c . FILE"
-
-
-def _json(lines: Lines, number: int, text: str) -> Any:
-    """Parse with Python's json module, which also accepts NaN and halves of emojis."""
-    import json  # late: few jobs need it
-
-    try:
-        return json.loads(text.lstrip(_JSON_MARKS))
-    except (ValueError, RecursionError) as error:
-        why = f"is not valid JSON ({error})"
-        rest = text[error.pos :].strip() if isinstance(error, json.JSONDecodeError) else "?"
-        if error.args[0].startswith("Extra data") and rest == ",":
-            why += ". Remove the comma at its end, for example with sed 's/,$//' FILE"
-        elif error.args[0].startswith("Extra data") and rest[0] in "{[":
-            why += f". {_BY_LINES}"
-        elif number and not rest:
-            why += ". It is cut off: perhaps the file is not complete, or is still being written"
-        elif not rest and (begin := text.lstrip()[0]) in "[{":
-            how = "JsonArray(…)" if begin == "[" else f"json.load(open(…)). {_BY_LINES}"
-            why += f". The file seems to be one JSON value over several lines; pass {how}"
-        return bad_record(lines, number, text, why)
-
-
-# ---------------------------------------------------------------------- all kinds
-
-
-class WholeText(RecordKind):
-    """The text of a file, with ``\\n`` as line ends. Its key is the path."""
-
-    unit = ""
-    is_cut = False
-    follows_lines = False
-
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        taken = list(pieces)
-        yield b"".join(data for data, _ in taken), taken[-1][1] if taken else 0
-
-    def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
-        for data, bytes_in in self.whole(lines, pieces):
-            yield range(1), [self._value(lines, data)], bytes_in
-
-    def _value(self, lines: Lines, data: bytes) -> Any:
-        form = lines.format
-        try:
-            text = data.decode(form.encoding, form.errors)
-        except UnicodeError:
-            decoded = lines.decoded(data)  # raises, or names the line
-            return next((line for line in decoded if type(line) is Undecodable), "")
-        return text.replace("\r\n" if form.line_end == "\n" else form.line_end, "\n")
-
-
-class WholeBytes(WholeText):
-    """The bytes of a file, unchanged."""
-
-    is_text = False
-
-    def _value(self, lines: Lines, data: bytes) -> bytes:
-        return data
-
-
-def _csv(rows: Rows) -> RecordKind:
-    from map_reduce.inputs.csv_rows import CsvRows
-
-    return CsvRows(rows)
-
-
-def _grouped(rows: Rows) -> RecordKind:
-    from map_reduce.inputs.entries import Grouped
-
-    return Grouped(rows)
-
-
-def _separated(rows: Rows) -> RecordKind:
-    from map_reduce.inputs.entries import Separated
-
-    return Separated(rows)
-
-
-def _table(rows: Rows) -> RecordKind:
-    from map_reduce.inputs.tables import TableRows
-
-    return TableRows(rows)
-
-
-def _table_batches(rows: Rows) -> RecordKind:
-    from map_reduce.inputs.tables import TableBatches
-
-    return TableBatches(rows)
-
-
-_KINDS: dict[str, Callable[[Rows], RecordKind]] = {
-    "": RecordKind,
-    "csv": _csv,
-    "json": JsonLine,
-    "items": JsonItem,
-    "array": ArrayItems,
-    "grouped": _grouped,
-    "separated": _separated,
-    "whole": WholeText,
-    "bytes": WholeBytes,
-    "table": _table,
-    "batches": _table_batches,
-}
-
-
-@lru_cache(maxsize=64)
-def _made(rows: Rows) -> RecordKind:
-    if rows.kind not in _KINDS:
-        raise ClusterError(
-            f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "
-            "client has asked for them. Update the nodes"
-        )
-    return _KINDS[rows.kind](rows)

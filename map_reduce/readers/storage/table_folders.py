@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.inputs import table_logs
+from map_reduce.readers.storage import table_logs
 from map_reduce.util.redaction import redact_argument
 
 MAGIC = (b"PAR1", b"ARROW1")

@@ -22,7 +22,7 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.errors import ConfigError, shortened
-from map_reduce.inputs.placeholders import InvalidTime, PandasValue, pandas_value
+from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
 from map_reduce.tuples import NamedTuple
 
 Converter = Callable[[Any], Any]

@@ -18,8 +18,8 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from map_reduce.inputs.rows import PieceAt, decode_leniently, line_ends, lines_backwards, quotes
 from map_reduce.messages.work import TextFormat
+from map_reduce.readers.lines import PieceAt, decode_leniently, line_ends, lines_backwards, quotes
 
 SHORT_ROWS_MIN = 5
 """Lines with too few cells are weak evidence of rows, so a cell needs at least this many."""

@@ -41,7 +41,7 @@ def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
 
 
 class RowsWithBadRecords(list[Any]):
-    """Rows of a frame, of which some are :class:`~map_reduce.inputs.rows.Undecodable`."""
+    """Rows of a frame, of which some are :class:`~map_reduce.readers.lines.Undecodable`."""
 
     def error(self) -> InputUnreadableError:
         """The error for a job that does not skip bad records."""
@@ -80,13 +80,13 @@ class FrameRows(Sequence[Any]):
 
     @classmethod
     def of(cls, frame: Any) -> FrameRows:
-        from map_reduce.inputs.tables import arrow
+        from map_reduce.readers.tables import arrow
 
         try:
             pa = arrow("to map the rows of a data frame")
         except InputUnreadableError as error:
             raise InputTypeError(f"{error}, or pass {_instead(frame)}") from error
-        from map_reduce.inputs.arrow_values import simplified
+        from map_reduce.readers.arrow_values import simplified
 
         _check_columns(frame)
         if _is_pandas(frame):
@@ -143,7 +143,7 @@ class FrameRows(Sequence[Any]):
         rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
         if not problems:
             return rows
-        from map_reduce.inputs.rows import Undecodable
+        from map_reduce.readers.lines import Undecodable
 
         marked = RowsWithBadRecords(rows)
         for at, reason in problems.items():
@@ -152,7 +152,7 @@ class FrameRows(Sequence[Any]):
 
     def _values(self, *, to_pickle: bool) -> tuple[list[list[Any]], dict[int, str]]:
         """Return the values by columns, and the reasons why rows are bad."""
-        from map_reduce.inputs.arrow_values import column_values
+        from map_reduce.readers.arrow_values import column_values
 
         problems: dict[int, str] = {}
         rows = slice(self._numbers.start, self._numbers.start + len(self))
@@ -249,7 +249,7 @@ def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
     """Return a column as an array of pyarrow, or as a NumPy array if it contains objects."""
     import pandas
 
-    from map_reduce.inputs.arrow_values import simplified_column
+    from map_reduce.readers.arrow_values import simplified_column
 
     values = getattr(column.dtype, "categories", column)
     if values.dtype == object and pandas.api.types.infer_dtype(values) not in _UNIFORM_OBJECTS:

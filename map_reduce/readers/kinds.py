@@ -1,0 +1,127 @@
+"""Chooses the reader for each kind of input."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from typing import Any
+
+from map_reduce.errors import (
+    ClusterError,
+)
+from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
+from map_reduce.readers.lines import FoundRecords, Lines, PieceAt, RecordKind, Undecodable, look
+
+
+def kind_of(format: TextFormat) -> RecordKind:
+    return _made(format.rows)
+
+
+def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
+    """Detect a text's format from its first bytes, and the byte and line where its records begin.
+    :func:`look` does the same for lines.
+
+    Raises:
+        InputEncodingError: see :func:`look`.
+        InputUnreadableError: the columns of CSV cannot be separated, or have no unique names.
+    """
+    kind = kind_of(format)
+    if not kind.is_text:
+        return format, 0, 0
+    format, start = look(first, kind.asked(format), path)
+    return (format, start, 0) if start == len(first) else kind.begin(first, format, start, path)
+
+
+# ---------------------------------------------------------------------- all kinds
+
+
+class WholeText(RecordKind):
+    """The text of a file, with ``\\n`` as line ends. Its key is the path."""
+
+    unit = ""
+    is_cut = False
+    follows_lines = False
+
+    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        taken = list(pieces)
+        yield b"".join(data for data, _ in taken), taken[-1][1] if taken else 0
+
+    def read(
+        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+    ) -> Iterator[FoundRecords]:
+        for data, bytes_in in self.whole(lines, pieces):
+            yield range(1), [self._value(lines, data)], bytes_in
+
+    def _value(self, lines: Lines, data: bytes) -> Any:
+        form = lines.format
+        try:
+            text = data.decode(form.encoding, form.errors)
+        except UnicodeError:
+            decoded = lines.decoded(data)  # raises, or names the line
+            return next((line for line in decoded if type(line) is Undecodable), "")
+        return text.replace("\r\n" if form.line_end == "\n" else form.line_end, "\n")
+
+
+class WholeBytes(WholeText):
+    """The bytes of a file, unchanged."""
+
+    is_text = False
+
+    def _value(self, lines: Lines, data: bytes) -> bytes:
+        return data
+
+
+def _csv(rows: Rows) -> RecordKind:
+    from map_reduce.readers.csv_rows import CsvRows
+
+    return CsvRows(rows)
+
+
+def _grouped(rows: Rows) -> RecordKind:
+    from map_reduce.readers.multiline import Grouped
+
+    return Grouped(rows)
+
+
+def _separated(rows: Rows) -> RecordKind:
+    from map_reduce.readers.multiline import Separated
+
+    return Separated(rows)
+
+
+def _table(rows: Rows) -> RecordKind:
+    from map_reduce.readers.tables import TableRows
+
+    return TableRows(rows)
+
+
+def _table_batches(rows: Rows) -> RecordKind:
+    from map_reduce.readers.tables import TableBatches
+
+    return TableBatches(rows)
+
+
+_KINDS: dict[str, Callable[[Rows], RecordKind]] = {
+    "": RecordKind,
+    "csv": _csv,
+    "json": JsonLine,
+    "items": JsonItem,
+    "array": ArrayItems,
+    "grouped": _grouped,
+    "separated": _separated,
+    "whole": WholeText,
+    "bytes": WholeBytes,
+    "table": _table,
+    "batches": _table_batches,
+}
+
+
+@lru_cache(maxsize=64)
+def _made(rows: Rows) -> RecordKind:
+    if rows.kind not in _KINDS:
+        raise ClusterError(
+            f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "
+            "client has asked for them. Update the nodes"
+        )
+    return _KINDS[rows.kind](rows)

@@ -1,0 +1,369 @@
+"""Reads a split of a file as texts, unpacks it, and checks that it has not changed since the cut.
+
+A file can grow while a job reads it, as logs do. It is read up to its length at submission, which
+each split contains. If the length is the same, the time of the last change must be too. If the file
+has grown, it must be the same file, with the same bytes at its former end.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import chain
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import msgspec
+
+from map_reduce.errors import (
+    InputChangedError,
+    InputUnreadableError,
+)
+from map_reduce.messages.work import FileText, FileTexts, TextFormat
+from map_reduce.readers.kinds import begin, kind_of
+from map_reduce.readers.lines import LOOK_BYTES, LineEnds, Lines, PieceAt, line_ends
+from map_reduce.readers.storage.compression import Stream, packing_of, unpacked
+from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable
+from map_reduce.tuples import NamedTuple
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.remote import StoreFile
+
+
+NESTED_MAX = 8
+"""The deepest nesting of packed files. Some archives contain themselves."""
+
+# ------------------------------------------------------------------ files
+
+
+STANDARD_INPUT = "/dev/stdin"
+
+PIECE_BYTES = 1 << 17
+"""How much to read at a time: little enough to stay in a processor's cache until it is mapped."""
+
+
+class Text(NamedTuple):
+    """Text to read as one unit: a file, a part of it, or an archive's member."""
+
+    path: str
+    format: TextFormat
+    start: int
+    """The position of its first byte in the (unpacked) file."""
+
+    first_line: int
+    pieces: Iterable[PieceAt]
+    packed: bool
+
+    def lines(self, *, keep_bad: bool = False) -> Lines:
+        """The lines of this text, which read its ``pieces``."""
+        return Lines(self.path, self.format, self.start, packed=self.packed, keep_bad=keep_bad)
+
+
+def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
+    """Yield the texts of a split in order. Read each text before the next one.
+
+    ``piece_bytes``: how much to read at a time.
+
+    Raises (also while the pieces are read):
+        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
+        names; each message names the file.
+    """
+    with open_split(split) as file:
+        file.check_unchanged(split)
+        size = piece_bytes or PIECE_BYTES
+        if not isinstance(file, OpenFile) and file.is_encoded:
+            if split.end - split.start < split.file_size or split.is_of_packed:
+                raise InputUnreadableError(
+                    f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
+                    "its address itself instead of a pattern"
+                )
+            yield from texts_of_whole(split, size)
+            return
+        if kind_of(split.format).is_table:
+            if split.end:
+                yield _table(file, split, size)
+            file.check_unchanged(split)
+            return
+        whole = msgspec.structs.replace(split, start=0, end=split.file_size)
+        source = _Part(file, whole if split.is_of_packed else split)
+        if split.is_of_packed:
+            for text in _texts(source, split.path, split.format, source, size):
+                yield _part_of(text, split)
+        elif split.start:  # its format was detected when it was cut
+            pieces = _pieces(source, source, size)
+            yield Text(split.path, split.format, split.start, split.first_line, pieces, False)
+        else:
+            for text in _texts(source, split.path, split.format, source, size):
+                if (
+                    split.first_line and text.path == split.path
+                ):  # members of archives have their own numbers
+                    text = text._replace(first_line=split.first_line + text.first_line)
+                yield text
+        file.check_unchanged(split)
+
+
+def texts_of_pipe(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
+    """The same for a source that can be read only once, such as standard input.
+
+    Raises (also while the pieces are read):
+        InputUnreadableError, InputEncodingError: see their names.
+    """
+    try:
+        with os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb") as file:
+            if kind_of(format).is_table:
+                yield from _table_of_pipe(path, file, format, piece_bytes)
+                return
+            source = _Pipe(file)
+            yield from _texts(source, path, format, source, piece_bytes)
+    except OSError as error:
+        raise unreadable(path, error) from error
+
+
+def texts_of_whole(split: FileText, piece_bytes: int) -> Iterator[Text]:
+    """The same for a file at an address that can only be fetched whole.
+
+    Raises (also while the pieces are read):
+        InputMissingError, InputUnreadableError, InputEncodingError: see their names.
+    """
+    from map_reduce.readers.storage.remote import fetched  # late: few jobs need it
+
+    with fetched(split) as file:
+        size = os.fstat(file.fileno()).st_size
+        split = msgspec.structs.replace(split, end=size, file_size=size)
+        if kind_of(split.format).is_table:
+            yield _table(file, split, piece_bytes)
+            return
+        source = _Part(file, split)
+        yield from _texts(source, split.path, split.format, source, piece_bytes)
+
+
+def _table(file: OpenFile | StoreFile, split: FileText, piece_bytes: int) -> Text:
+    kind: Any = kind_of(split.format)
+    pieces = kind.pieces(file, split, piece_bytes)
+    return Text(split.path, split.format, split.start, split.first_line, pieces, False)
+
+
+def _table_of_pipe(
+    path: str, pipe: BinaryIO, format: TextFormat, piece_bytes: int
+) -> Iterator[Text]:
+    """Read a table from a pipe. It is stored first, because its index is at its end."""
+    import shutil  # late, as the next one: worker processes do not need them
+    import tempfile
+
+    with tempfile.NamedTemporaryFile(prefix="map-reduce-") as stored:
+        shutil.copyfileobj(pipe, stored)
+        stored.flush()
+        size = stored.tell()
+        with OpenFile(stored.name) as file:
+            yield _table(file, FileText(path, 0, size, 0, size, 0, format), piece_bytes)
+
+
+def _texts(
+    stream: Stream,
+    path: str,
+    format: TextFormat,
+    source: _Part | _Pipe,
+    piece_bytes: int,
+    depth: int = 0,
+) -> Iterator[Text]:
+    first = stream.read(max(LOOK_BYTES, piece_bytes))
+    packing = packing_of(first, path) if kind_of(format).is_text else ""
+    if not packing:
+        format, start, line = begin(first[:LOOK_BYTES], format, path)
+        given = _pieces(stream, source, piece_bytes, first[start:])
+        lines = Lines(path, format, start, packed=depth > 0)
+        format, pieces = kind_of(format).unwrapped(lines, given)
+        yield Text(path, format, start, line, pieces, depth > 0)
+    elif depth == NESTED_MAX:
+        raise InputUnreadableError(
+            f"{path!r} is compressed or archived more than {NESTED_MAX} times"
+        )
+    else:
+        if isinstance(stream, _Part):
+            stream.seek(0)
+            packed: Any = stream
+        else:
+            packed = _Again(first, stream)
+        for name, inner in unpacked(packed, packing, path):
+            texts = _texts(inner, name, format, source, piece_bytes, depth + 1)
+            yield from texts if name == path else _of_member(texts, name, format)
+
+
+def _of_member(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
+    """Yield the texts of a file in an archive. If it is damaged, reading its text raises the error,
+    so that the archive's other files can still be read."""
+    try:
+        yield from texts
+    except InputUnreadableError as error:
+        yield Text(path, format, 0, 0, _failing(error), True)
+
+
+def _failing(error: InputUnreadableError) -> Iterator[PieceAt]:
+    yield from ()
+    raise error
+
+
+def _pieces(
+    stream: Stream, source: _Part | _Pipe, piece_bytes: int, first: bytes = b""
+) -> Iterator[PieceAt]:
+    read = source.tell()
+    for at in range(0, len(first), piece_bytes):
+        left = max(0, len(first) - at - piece_bytes) if stream is source else 0
+        yield first[at : at + piece_bytes], read - left
+    del first
+    while data := stream.read(piece_bytes):
+        yield data, source.tell()
+
+
+def _part_of(text: Text, split: FileText) -> Text:
+    """The lines of a packed file that belong to a split. All text before them is unpacked too."""
+    lines = Lines(text.path, text.format)
+    position, number = text.start, text.first_line
+    pieces = lines.whole(text.pieces)
+    for data, read in pieces:
+        cut = _next_line(data, split.text_start - position, lines.ends)
+        position += cut
+        number += lines.ends.count(data[:cut])
+        if cut < len(data):
+            rest = _before_end(chain(((data[cut:], read),), pieces), position, split, lines.ends)
+            return text._replace(start=position, first_line=number, pieces=rest)
+    return text._replace(pieces=iter(()))
+
+
+def _before_end(
+    pieces: Iterator[PieceAt], position: int, split: FileText, ends: LineEnds
+) -> Iterator[PieceAt]:
+    size = split.end - split.start
+    for data, read in pieces:
+        cut = _next_line(data, split.text_end - position, ends) if split.text_end else len(data)
+        is_last = cut < len(data)
+        if cut:
+            yield data[:cut], size if is_last else min(max(0, read - split.start), size)
+        if is_last:
+            return
+        position += cut
+
+
+def _next_line(data: bytes, at: int, ends: LineEnds) -> int:
+    """The start of the first line at or after ``at`` in some complete lines, or their end."""
+    if at <= 0:
+        return 0
+    found = ends.first(data[at - 1 :])
+    return at - 1 + found if found else len(data)
+
+
+class _Part:
+    """The part of a file that belongs to a split. Positions count from its start."""
+
+    def __init__(self, file: OpenFile | StoreFile, split: FileText) -> None:
+        self._file = file
+        self._path = split.path
+        self._start = split.start
+        self._length = split.end - split.start
+        self._position = 0
+        file.seek(self._start)
+
+    def read(self, size: int = -1, /) -> bytes:
+        left = self._length - self._position
+        wanted = left if size < 0 else min(size, left)
+        if wanted <= 0:
+            return b""
+        try:
+            data = self._file.read(wanted)
+        except OSError as error:
+            raise unreadable(self._path, error) from error
+        if not data:
+            raise InputChangedError(
+                f"{self._path} became shorter while it was read; submit the job again"
+            )
+        self._position += len(data)
+        return data
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]
+        self._position = max(0, base + offset)
+        self._file.seek(self._start + self._position)
+        return self._position
+
+    def tell(self) -> int:
+        return self._position
+
+    def seekable(self) -> bool:
+        return True
+
+
+class _Pipe:
+    """A source that can be read only once, with the number of bytes read."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._position = 0
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = self._file.read(size)
+        self._position += len(data)
+        return data
+
+    def tell(self) -> int:
+        return self._position
+
+
+class _Again:
+    """A stream whose first bytes were already read, from its beginning."""
+
+    def __init__(self, first: bytes, stream: Stream) -> None:
+        self._first = first
+        self._stream = stream
+
+    def read(self, size: int = -1, /) -> bytes:
+        if not self._first:
+            return self._stream.read(size)
+        if size < 0:
+            size = len(self._first)
+        data, self._first = self._first[:size], self._first[size:]
+        return data
+
+
+LINES_BEFORE_BYTES_MAX = 1 << 30
+"""To count the lines before a part of a file, no more than this is read."""
+
+
+@lru_cache(maxsize=16)
+def lines_before(split: FileText) -> int | None:
+    """The number of lines before a part of a file; None if that would take long.
+
+    Raises as :func:`open_file`, and OSError.
+    """
+    if split.start > LINES_BEFORE_BYTES_MAX or is_address(split.path):
+        return None
+    ends, at, found = line_ends(split.format), 0, 0
+    with open_file(split.path) as file:
+        while at < split.start:
+            data = file.read_at(at, min(PIECE_BYTES, split.start - at))
+            if not data:
+                return None
+            at += len(data)
+            found += ends.count(data)
+    return found
+
+
+def files_of(split: FileText | FileTexts) -> Iterable[FileText]:
+    """The files of a split, in order."""
+    if isinstance(split, FileText):
+        return (split,)
+    if not is_address(split.prefix):
+        return split.texts()
+    from map_reduce.readers.storage.remote import begun_ahead  # late: few jobs need it
+
+    return begun_ahead(split.texts())
+
+
+def open_split(split: FileText) -> OpenFile | StoreFile:
+    """Open the file of a split. Raises as :func:`open_file`."""
+    if not is_address(split.path):
+        return open_file(split.path)
+    from map_reduce.readers.storage.remote import open_stored  # late: few jobs need it
+
+    if split.is_of_packed:  # everything before it is read too
+        split = msgspec.structs.replace(split, start=0, end=split.file_size)
+    return open_stored(split)

@@ -1,0 +1,1 @@
+"""Opens files wherever they are stored, as streams of bytes."""

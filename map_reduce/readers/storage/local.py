@@ -1,0 +1,113 @@
+"""Opens the file of a split, and checks that it has not changed since it was cut."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import stat
+import zlib
+
+from map_reduce.errors import (
+    InputChangedError,
+    InputError,
+    InputMissingError,
+    InputUnreadableError,
+)
+from map_reduce.messages.work import FileText
+from map_reduce.util.redaction import redact_argument
+
+ENDING_BYTES = 256
+
+
+# ---------------------------------------------------------------------- the file itself
+
+
+class OpenFile(io.FileIO):
+    """A file that can be read in order or at any place."""
+
+    def read_at(self, offset: int, size: int) -> bytes:
+        """Read ``size`` bytes at a place, fewer at the end. The position does not change.
+
+        Several threads can call this at the same time. Raises OSError.
+        """
+        return os.pread(self.fileno(), size, offset)
+
+    def check_unchanged(self, split: FileText) -> None:
+        """Check that the file still begins with the contents that it had when the split was cut.
+
+        Raises:
+            InputChangedError: it does not; the error says why.
+        """
+        now = os.fstat(self.fileno())
+        if now.st_size == split.file_size and now.st_mtime_ns == split.file_mtime_ns:
+            return
+        if now.st_size == split.file_size:
+            what = "its content was changed"
+        elif now.st_size < split.file_size or not split.ending:
+            what = f"it had {split.file_size} bytes and has {now.st_size}"
+        elif ending_of(last_bytes(self, split.file_size), now) != split.ending:
+            what = "it was rewritten or replaced by another file"
+        else:
+            return
+        raise changed(split.path, what)
+
+
+def is_address(path: str) -> bool:
+    """Whether this is an address with ``scheme://``, and not a path on this machine."""
+    return _ADDRESS.match(path) is not None
+
+
+_ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+_ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
+
+
+def broken_address(path: str) -> str:
+    """Explain a path that was an address before ``Path`` removed one of its slashes; "" if it is
+    none."""
+    if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
+        return ""
+    path = redact_argument(path)
+    address = path.replace(":/", "://", 1)
+    return f"{path!r} has only one slash after its colon; pass the str {address!r}, not a Path"
+
+
+def open_file(path: str) -> OpenFile:
+    """Open a regular file for reading. Other files are refused, since opening them could block.
+
+    Raises:
+        InputMissingError, InputUnreadableError: see their names.
+    """
+    try:
+        if not stat.S_ISREG(os.stat(path).st_mode):
+            raise InputUnreadableError(f"{path} is not a regular file")
+        return OpenFile(path)
+    except FileNotFoundError as error:
+        raise InputMissingError(
+            f"there is no file {path} on this node, but it existed when the job was submitted"
+        ) from error
+    except OSError as error:
+        raise unreadable(path, error) from error
+
+
+def unreadable(path: str, error: OSError) -> InputError:
+    """The error for an ``OSError`` while reading ``path``."""
+    return InputUnreadableError(f"cannot read {path!r}: {error.strerror or error}")
+
+
+def changed(path: str, what: str) -> InputChangedError:
+    """The error for a file that has changed."""
+    return InputChangedError(
+        f"{path} has changed since the job was submitted: {what}; submit the job again"
+    )
+
+
+def last_bytes(file: OpenFile, size: int) -> bytes:
+    """The last bytes of a file that had this size and may have grown. Raises OSError."""
+    start = max(0, size - ENDING_BYTES)
+    return file.read_at(start, size - start)
+
+
+def ending_of(last: bytes, status: os.stat_result) -> int:
+    """A checksum by which a file is recognised after it has grown."""
+    return zlib.crc32(b"%d " % status.st_ino + last)
