@@ -31,6 +31,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.execution.attempt import GC_THRESHOLD, run_attempt
+from map_reduce.execution.batches import batches_of
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.mapper import MapSide
+from map_reduce.execution.progress import Tracker
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -48,11 +53,7 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.workers.attempt import GC_THRESHOLD, run_attempt
-from map_reduce.workers.calling import MapSide, Tracker
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.port import LocalInput, LocalSource
-from map_reduce.workers.reading import batches_of
+from map_reduce.messages.local_files import LocalInput, LocalSource
 
 PARTITIONS = 16
 SPLITS = 4

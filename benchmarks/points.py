@@ -88,7 +88,7 @@ def _node_of(parent: int) -> int:
     process."""
     try:
         process = psutil.Process(parent)
-        is_template = any("template_process" in word for word in process.cmdline())
+        is_template = any("forkserver" in word for word in process.cmdline())
         return process.ppid() if is_template else parent
     except psutil.Error:
         return parent

@@ -18,14 +18,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.shuffle.memory import MemoryGauge, give_back, measure_of_process
+from map_reduce.execution.shuffle.segments import encoded
 from map_reduce.messages import AttemptId, Functions, ReduceOutput, ReduceWork, Source, StartAttempt
 from map_reduce.messages.identifiers import Address
-from map_reduce.workers.attempt import run_attempt
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.memory import MemoryGauge, give_back, measure_of_process
-from map_reduce.workers.port import LocalInput, LocalSource
-from map_reduce.workers.segments import encoded
+from map_reduce.messages.local_files import LocalInput, LocalSource
 
 ORDERS = ("rising", "falling", "shuffled")
 MAPS = 32

@@ -304,7 +304,7 @@ class PlainSum(PerTask):
     """A function of the user that returns ``sum(values)`` and does nothing else.
 
     The client recognises it, and a map task can add ints up for it as they come
-    (``workers/shortcuts.py``). Unlike ``reducers.sum``, it rounds floats as Python's ``sum`` does.
+    (``execution/map/collectors.py``). Unlike ``reducers.sum``, it rounds floats as Python's ``sum`` does.
     """
 
     def __init__(self, function: Callable[[Any, Any], Any]) -> None:

@@ -32,10 +32,10 @@ from map_reduce.client.samples import picked_rows
 from map_reduce.client.saving import place_of, save
 from map_reduce.client.text import file_plan
 from map_reduce.errors import ConfigError, InputError, OutputError
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Parquet
 from map_reduce.readers import tables
 from map_reduce.readers.lines import Undecodable
-from map_reduce.workers.reading import batches_of
 from map_reduce.writers.arrow import table_of
 from map_reduce.writers.arrow_arrays import to_pandas
 from map_reduce.writers.text import line_of
@@ -337,7 +337,7 @@ import sys
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.job import Parquet
-from map_reduce.workers.reading import batches_of
+from map_reduce.execution.batches import batches_of
 
 class NoPandas:
     def find_spec(self, name, *rest):

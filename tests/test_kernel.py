@@ -26,8 +26,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from map_reduce.execution.shuffle.keys import PRIMES
 from map_reduce.util import native
-from map_reduce.workers.keys import PRIMES
 
 loops: Any = native.compiled
 only_compiled = pytest.mark.skipif(

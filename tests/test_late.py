@@ -16,7 +16,7 @@ def divide(number, item):
 with ServerInterface(quiet=True, slots=1) as server:
     os.chdir("/")
     sys.path.insert(0, sys.argv[1])  # a folder with another module of that name
-    assert "map_reduce.workers.telling" not in sys.modules
+    assert "map_reduce.execution.failures" not in sys.modules
     lines = server.startup(sys.argv[2], lambda n, line: [(line, n)], lambda k, v: v)
     assert lines.result(60) == {"a": [0]}
     try:

@@ -31,6 +31,7 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
 )
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Job, JsonArray, Options
 from map_reduce.jobs.holds import HOLDS_MAX, Holds
 from map_reduce.jobs.ledger import PARTITIONS_MAX
@@ -52,7 +53,6 @@ from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.transport import wire
 from map_reduce.transport.pyro import ConnectionLimits, PyroTransport
-from map_reduce.workers.reading import batches_of
 
 PAGE = Path(__file__).parents[1] / "docs/limits.md"
 ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| ", PAGE.read_text(encoding="utf-8"), re.MULTILINE))

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from map_reduce.execution.shuffle.keys import PRIMES, hashes_of, partitions_of
 from map_reduce.util import native
-from map_reduce.workers.keys import PRIMES, hashes_of, partitions_of
 
 loops: Any = native.compiled
 if loops is None:

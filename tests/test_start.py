@@ -37,7 +37,7 @@ OF_NO_USE = {
         "map_reduce.records.disk",
         "map_reduce.cli",
     ),
-    *("map_reduce.workers.attempt", "map_reduce.workers.process"),
+    *("map_reduce.execution.attempt", "map_reduce.workers.child.worker"),
     *("map_reduce.testing", "simulation", "map_reduce.cli"),
     # for nodes that have neighbours
     *("map_reduce.server.neighbours", "map_reduce.server.health", "map_reduce.server.founding"),
@@ -45,7 +45,7 @@ OF_NO_USE = {
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
     *("map_reduce.client.text", "map_reduce.readers.split_reader", "map_reduce.readers.lines"),
-    *("map_reduce.workers.telling", "map_reduce.workers.memory"),
+    *("map_reduce.execution.failures", "map_reduce.execution.shuffle.memory"),
 }
 
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
@@ -122,19 +122,19 @@ def test_a_small_job_loads_nothing_that_it_does_not_need() -> None:
 def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("FOLDER", str(tmp_path))
     loaded = loaded_by(WITH_FILES)  # by the script or by its worker
-    assert {"map_reduce.client.saving", "map_reduce.workers.attempt"} <= loaded
+    assert {"map_reduce.client.saving", "map_reduce.execution.attempt"} <= loaded
     slow = {"asyncio", "concurrent", "logging", "cloudpickle", "hashlib", "isal"}
     assert sorted(loaded & slow) == []
 
 
 def test_workers_do_not_wait_for_imports_that_can_happen_while_they_start() -> None:
     loaded = loaded_by(BEFORE_WORKERS)
-    assert "map_reduce.workers.beginning" in loaded
+    assert "map_reduce.workers.interpreter" in loaded
     assert sorted(loaded & TOO_EARLY) == []
 
 
 @pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
 def test_the_first_worker_loads_no_pickler_if_its_job_needs_none() -> None:
     loaded = loaded_by(IN_A_WORKER)
-    assert "map_reduce.workers.attempt" in loaded
+    assert "map_reduce.execution.attempt" in loaded
     assert sorted(loaded & OF_FEW_JOBS) == []

@@ -20,8 +20,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from map_reduce.execution.shuffle.keys import PRIMES
 from map_reduce.util import native
-from map_reduce.workers.keys import PRIMES
 
 loops: Any = native.compiled
 if loops is None:

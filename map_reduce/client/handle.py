@@ -5,7 +5,7 @@ holds its answer until there is news of the job, if it was the last node to answ
 other nodes answer at once.
 
 Results are read part by part, so that only one part is in memory. A reduce task returns a series of
-pickled ([keys], [values]) pairs (see ``workers/segments.py``): inline in the job's status if it is
+pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the job's status if it is
 small, otherwise in a block. A block is first fetched into a file and, unless it is from a node in
 this process, checked against its digest.
 """

@@ -159,7 +159,7 @@ ADVICE: Mapping[str, str] = {
 
 
 def failure_of(failure: Failure) -> Plain:
-    """Return the parts of its message, as ``workers/telling.py`` writes them. All other lines
+    """Return the parts of its message, as ``execution/failures.py`` writes them. All other lines
     become ``notes``."""
     what: list[str] = []
     where = on = ""

@@ -1,7 +1,7 @@
 """Save results as files: one for each task that has results, or one for each key.
 
 If a job was started with ``save_as``, its tasks have already written the contents of the files
-(``workers/segments.py``), and each file is fetched unchanged. On the same machine the copy is a
+(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the copy is a
 hard link, if the file system allows it. :class:`Destination` makes the files appear, and deletes
 them after an error.
 """

@@ -39,9 +39,10 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
-from map_reduce.workers.port import Assignment, LocalInput, LocalSource, Made
+from map_reduce.workers.protocol import Assignment, Made
 
 IDLE_S = 60.0
 

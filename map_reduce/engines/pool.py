@@ -55,7 +55,7 @@ from map_reduce.server.embedded import embed_with
 from map_reduce.server.worker_pool import Elsewhere, Workplace
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import Scratch
-from map_reduce.workers.port import Assignment, matches
+from map_reduce.workers.protocol import Assignment, matches
 
 GATHER_S = 0.003
 GATHER_S_MAX = 0.03
@@ -116,7 +116,7 @@ class EnginePool:
     # -------------------------------------------------------------- the port
 
     def submit(self, task: Assignment) -> None:
-        """Queue an attempt; see :class:`map_reduce.workers.port.WorkerPool`. Returned records and
+        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records and
         printed lines arrive only with its end.
         """
         with self._lock:

@@ -119,13 +119,14 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
 from map_reduce.ring.lookup import CHOICES
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import AnswerHeard, answer_each
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
-from map_reduce.workers.port import Assignment, LocalInput, Made, WorkerPool
+from map_reduce.workers.protocol import Assignment, Made, WorkerPool
 
 log = Log(__name__)
 SIGNS_AT_ONCE_MAX = 50

@@ -1,7 +1,7 @@
 """Decides when a record with a doubtful error counts as bad.
 
 Some errors, such as a missing file or a refused connection, can be caused by the record or by the
-node. An attempt reports all records with such errors (``workers/doubts.py``), and the task is
+node. An attempt reports all records with such errors (``execution/doubts.py``), and the task is
 repeated in *rounds*. A round has an attempt on every node that can run the task, and at least two
 attempts; two nodes are enough if the errors are answers of a server. Records that failed in every
 attempt of a round are *confirmed*: an attempt leaves them out if they fail again. The last attempt

@@ -53,11 +53,11 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import PIECE_BYTES, Address
+from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import remove
-from map_reduce.workers.port import LocalInput, LocalSource
 
 # ----------------------------------------------------------------------
 # Plans the requests by which a reduce task's node fetches map outputs, and their size.

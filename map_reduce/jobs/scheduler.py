@@ -752,7 +752,7 @@ class Patience:
 #     given to others  |0|1|2|3|4 5 6 7 8 9 10 11|    is cut when workers ask for it
 #
 # - **Whether** to give back is decided by the worker process, which sees its own speed
-#   (``is_heavy`` in ``workers/reading.py``).
+#   (``is_heavy`` in ``execution/batches.py``).
 # - **How many** records go together from then on is decided by the job's master (:class:`Grain`):
 #   enough to be worth a task, and only a small part of the rest for each slot. So tasks become
 #   smaller towards the end, and all workers finish at about the same time (Polychronopoulos and

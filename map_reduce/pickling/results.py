@@ -1,6 +1,6 @@
 """Reads the results of reduce tasks: in a script, or in the workers of a job that uses them.
 
-A task's results are a series of pickled ``([keys], [values])`` (``workers/segments.py``). Compiled
+A task's results are a series of pickled ``([keys], [values])`` (``execution/shuffle/segments.py``). Compiled
 code puts plain ones straight into a dict; pickle reads all others.
 """
 

@@ -28,7 +28,7 @@ and the reducer's last call unpacks it. So parts and values can be mixed freely 
 
 A combiner never fails because of its values: it leaves bad ones as they are, and the reducer raises
 the error for the key, however the job was cut. ``count`` ignores the values, so they are replaced
-before grouping (``workers/functions.py``).
+before grouping (``execution/functions.py``).
 """
 
 from __future__ import annotations

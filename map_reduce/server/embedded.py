@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from map_reduce.workers.beginning import HAS_TEMPLATES, Beginning, environment_for, inherited
+from map_reduce.workers.interpreter import HAS_TEMPLATES, Beginning, environment_for, inherited
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:

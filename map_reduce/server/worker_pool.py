@@ -13,12 +13,12 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import Scratch, make_private
 from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
-from map_reduce.workers.reserve import Births
+from map_reduce.workers.pool.spawner import Births
 
 if TYPE_CHECKING:
     from map_reduce.messages import FileStamp
-    from map_reduce.workers.beginning import Beginning
-    from map_reduce.workers.port import NodePool
+    from map_reduce.workers.interpreter import Beginning
+    from map_reduce.workers.protocol import NodePool
 
 NICENESS = 5
 """Niceness of workers, so that the node beside them answers its neighbours in time."""
@@ -84,7 +84,7 @@ def prepare(
 
 def workplace(beginnings: Beginnings, config: NodeConfig) -> Workplace:
     """Return the workplace. Its pool later closes the template of the workers."""
-    from map_reduce.workers.pool import ProcessWorkerPool  # late: see the module's docstring
+    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: see the module's docstring
 
     pool = ProcessWorkerPool(
         config.slots, beginnings.births, tasks_per_worker_max=config.tasks_per_worker_max

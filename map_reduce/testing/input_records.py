@@ -21,9 +21,9 @@ from map_reduce.client.inputs import (
 from map_reduce.client.odd_rows import warn_of_odd_rows
 from map_reduce.client.text import TextBlock, file_blocks, file_plan
 from map_reduce.counters import Origin
+from map_reduce.execution.batches import batches_of, origin_of
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.tuples import NamedTuple
-from map_reduce.workers.reading import batches_of, origin_of
 
 
 class InputRecord(NamedTuple):

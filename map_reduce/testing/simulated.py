@@ -49,6 +49,11 @@ import msgspec
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.batches import batches_of
+from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.map.sort_sample import sample_bounds
+from map_reduce.execution.progress import Tracker
 from map_reduce.jobs.attempts import Attempts
 from map_reduce.jobs.fetching import LostSource
 from map_reduce.jobs.ledger import partitions_for
@@ -111,6 +116,7 @@ from map_reduce.messages.blocks import (
     ReplicaIs,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.paxos import (
     Acceptor,
@@ -148,12 +154,7 @@ from map_reduce.testing.world import (
 from map_reduce.transport import Ask, refusal, translated
 from map_reduce.transport.peers import AnswerHeard, Outbox
 from map_reduce.tuples import NamedTuple
-from map_reduce.workers.attempt import run_attempt
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions, prepared
-from map_reduce.workers.partitions import sample_bounds
-from map_reduce.workers.port import Assignment, LocalInput, LocalSource, Made, matches
-from map_reduce.workers.reading import batches_of
+from map_reduce.workers.protocol import Assignment, Made, matches
 
 P = TypeVar("P", bound="ActPlan")
 

@@ -22,6 +22,9 @@ TYPE_CHECKING = False  # typing's own would take longer to import than all of th
 if TYPE_CHECKING:
     from pathlib import Path
 
+PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
+"""The folder of this library, with a separator at its end."""
+
 WITHHELD = frozenset(
     {
         *("MAP_REDUCE_TOKEN_FILE", "MR_CERTS_FOLDER"),

@@ -65,7 +65,7 @@ class CompiledTable(Protocol):
         is added from other pickles."""
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Order the keys by partition (``workers/keys.py``), and then as they came. Return the
+        """Order the keys by partition (``execution/shuffle/keys.py``), and then as they came. Return the
         number of keys in each partition."""
 
     def pickled(self, first: int, most: int, most_bytes: int, counts: bool, /) -> tuple[bytes, int]:
@@ -116,7 +116,7 @@ class CompiledPairs(Protocol):
         """Sort the pairs by their keys. Equal keys keep their order."""
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Sort the pairs by partition (``workers/keys.py``). Returns the size of each partition."""
+        """Sort the pairs by partition (``execution/shuffle/keys.py``). Returns the size of each partition."""
 
     def pickled(self, first: int, most: int, most_bytes: int, /) -> tuple[bytes, int]:
         """Return the pickled ``(keys, [], values)`` of the next pairs that were added, at most
@@ -185,7 +185,7 @@ class Compiled(Protocol):
         /,
     ) -> int | None:
         """Append each key, and its item of ``held``, to the lists of its partition
-        (``workers/keys.py``). There is one list for each partition."""
+        (``execution/shuffle/keys.py``). There is one list for each partition."""
 
     def extend_lists(
         self,

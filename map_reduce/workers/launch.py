@@ -1,7 +1,7 @@
 """Defines how worker processes and their templates are started, what they can use, and what they
 say.
 
-``workers/beginning.py`` starts the interpreters.
+``workers/interpreter.py`` starts the interpreters.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from map_reduce.util.machine import allow_open_files
 
 
 class Limits(NamedTuple):
-    """What a worker process can use. ``memory_mb_max`` is for each attempt (``memory.py``);
+    """What a worker process can use. ``memory_mb_max`` is for each attempt (``execution/shuffle/memory.py``);
     ``slots`` worker processes share the machine. ``open_files_max`` 0: like the parent process."""
 
     open_files_max: int = 4096
@@ -153,7 +153,7 @@ class WorkerUser(NamedTuple):
 
 
 # ----------------------------------------------------------------------
-# The messages between a pool, its template and the slots (drawn in ``workers/reserve.py``).
+# The messages between a pool, its template and the slots (drawn in ``workers/pool/spawner.py``).
 #
 # They use sockets that keep message boundaries (SOCK_SEQPACKET). First the template gets its
 # orders, separated by NULs: the lines of ``Launch.arguments`` and, if there are modules to import
@@ -207,7 +207,7 @@ class Launch(NamedTuple):
 
     def environment(self) -> Mapping[str, str]:
         """The environment of an interpreter that starts now."""
-        from map_reduce.workers.beginning import environment_for  # late: only nodes need it
+        from map_reduce.workers.interpreter import environment_for  # late: only nodes need it
 
         of_user = {} if self.user is None else self.user.environment
         return environment_for(self.hash_seed, self.variables, of_user)
@@ -219,7 +219,7 @@ class Launch(NamedTuple):
         return {"user": self.user.uid, "group": self.user.gid, "extra_groups": []}
 
     def arguments(self) -> tuple[str, ...]:
-        """The command line of a worker process, which ``workers/process.py`` reads."""
+        """The command line of a worker process, which ``workers/child/worker.py`` reads."""
         return self.node, str(self.niceness), *map(str, self.limits)
 
 

@@ -2,7 +2,7 @@
 
 On Linux, opening such a path opens the file behind the stream a second time, which empties it or
 overwrites its contents. A pipe can be opened any number of times. Other jobs keep their files
-(``printing.py``), because the last words of a crashing library can be lost in a pipe.
+(``capture.py``), because the last words of a crashing library can be lost in a pipe.
 """
 
 from __future__ import annotations

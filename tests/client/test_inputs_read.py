@@ -14,9 +14,9 @@ from map_reduce.client import text as text_module
 from map_reduce.client.cutting import item_chunks
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
 from map_reduce.messages import BlockRef, BlockText
-from map_reduce.workers.reading import batches_of
 
 TEXTS = st.lists(
     st.sampled_from(["\n", "\r\n", "\r", "a", "some words", "é", "\u2028", "\x0b", "\x85"])

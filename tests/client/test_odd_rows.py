@@ -12,8 +12,8 @@ import pytest
 from map_reduce.client.inputs import FileInput, read_input
 from map_reduce.client.odd_rows import LOOK_BYTES, warn_of_odd_rows
 from map_reduce.client.text import file_plan
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, JsonLines
-from map_reduce.workers.reading import batches_of
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
 

@@ -6,8 +6,9 @@ import pytest
 
 from map_reduce.client.page import failure_of, time_left
 from map_reduce.errors import MapError
+from map_reduce.execution.failures import Stopped
 from map_reduce.messages import AttemptId, Failure, PaceMark, Progress
-from map_reduce.workers.telling import Stopped, escaped
+from map_reduce.workers.crashes import escaped
 
 
 def marks(*at: tuple[float, int, int]) -> list[PaceMark]:

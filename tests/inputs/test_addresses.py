@@ -39,11 +39,11 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers.storage import remote
 from map_reduce.util.redaction import redact_address
-from map_reduce.workers.reading import batches_of
 
 pytestmark = pytest.mark.long
 

@@ -16,8 +16,8 @@ from test_text_as_it_is import records_of, shrink
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputEncodingError, InputUnreadableError
+from map_reduce.execution.batches import Unread
 from map_reduce.job import JsonArray
-from map_reduce.workers.reading import Unread
 
 VALUES = st.recursive(
     st.sampled_from([None, 12, -1.5, "", 'ü"]\\', "\n, [", True]),

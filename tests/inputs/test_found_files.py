@@ -24,8 +24,8 @@ from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_serv
 from map_reduce.client.inputs import FileInput, read_input, read_inputs
 from map_reduce.client.text import TextBlock, file_blocks, file_plan
 from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, Parquet, WholeFiles
-from map_reduce.workers.reading import batches_of
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
 

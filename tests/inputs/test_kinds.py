@@ -10,9 +10,9 @@ from input_samples import SAMPLES, kinds_of_files
 import map_reduce
 from map_reduce.client.inputs import FileInput, read_input
 from map_reduce.client.text import file_plan
+from map_reduce.execution.batches import Unread, batches_of
 from map_reduce.files import INPUT_FORMATS, Files
 from map_reduce.readers.lines import Undecodable
-from map_reduce.workers.reading import Unread, batches_of
 
 ROOT = Path(__file__).parents[2]
 

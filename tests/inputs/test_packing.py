@@ -22,10 +22,10 @@ from map_reduce.client import text as cutting
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.errors import InputUnreadableError
+from map_reduce.execution.batches import Unread, batches_of, name_of
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.storage.compression import packing_of
-from map_reduce.workers.reading import Unread, batches_of, name_of
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -13,9 +13,9 @@ from test_text_as_it_is import records_of
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputUnreadableError
+from map_reduce.execution.batches import Unread
 from map_reduce.job import Csv, Files, JsonArray, JsonLines, Parquet
 from map_reduce.readers.lines import Undecodable
-from map_reduce.workers.reading import Unread
 
 PUBLIC = Path(__file__).parent / "public"
 

@@ -18,12 +18,12 @@ from test_text_as_it_is import blocks, records_of, shrink
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_plan
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
+from map_reduce.execution.batches import Unread, batches_of, name_of
 from map_reduce.job import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers import csv_rows
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.lines import Undecodable
-from map_reduce.workers.reading import Unread, batches_of, name_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
 

@@ -20,9 +20,9 @@ from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of
 from map_reduce.client.text import file_plan
 from map_reduce.errors import InputUnreadableError, OutputError
+from map_reduce.execution.batches import batches_of
 from map_reduce.messages import FileText, TextFormat
 from map_reduce.readers.storage import remote
-from map_reduce.workers.reading import batches_of
 
 TEXT = b"one\ntwo\n"
 

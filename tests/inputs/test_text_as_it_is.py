@@ -17,11 +17,11 @@ from map_reduce.client import text as text_module
 from map_reduce.client.inputs import read_input
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.errors import InputEncodingError
+from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
 from map_reduce.messages import BlockRef, BlockText, Split, TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.lines import Undecodable, line_ends, look
-from map_reduce.workers.reading import batches_of
 
 MARKED = ["utf-8-sig", "utf-16", "utf-32"]
 CUT = [

@@ -26,8 +26,8 @@ from map_reduce.client import server_interface, text
 from map_reduce.client.inputs import FileInput, files_of, read_input
 from map_reduce.client.samples import picked_lines
 from map_reduce.errors import ConfigError
+from map_reduce.execution.batches import batches_of
 from map_reduce.messages import BlockRef, BlockText, Split
-from map_reduce.workers.reading import batches_of
 
 pytestmark = pytest.mark.long
 

@@ -22,7 +22,7 @@ from map_reduce.server.discovery import credentials
 from map_reduce.server.local_cluster import LocalCluster
 from map_reduce.server.node import Node
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.workers.reserve import HAS_TEMPLATES
+from map_reduce.workers.pool.spawner import HAS_TEMPLATES
 
 pytestmark = pytest.mark.long
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import pytest
 from scheduling_fakes import job, member, scheduler_of
 
+from map_reduce.execution.work_stealing import LOOK_AFTER_S, is_heavy
 from map_reduce.jobs.tasks import (
     AttemptTaken,
     Commit,
@@ -41,7 +42,6 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
-from map_reduce.workers.reading import LOOK_AFTER_S, is_heavy
 from simulation.jobs.checks import SchedulerCheck
 
 LATENCY_S = 0.002

@@ -10,11 +10,11 @@ import pytest
 
 from map_reduce import counter
 from map_reduce.errors import FunctionError
+from map_reduce.execution.map import mapper
+from map_reduce.execution.reduce import mergers
+from map_reduce.execution.shuffle.tables import PackedPairs
 from map_reduce.testing import sequential, simulate
 from map_reduce.testing.simulated import draw_plan
-from map_reduce.workers import calling as reduce_side
-from map_reduce.workers import shortcuts as pair_sides
-from map_reduce.workers.spilling import PackedPairs
 from simulation.jobs.mutants import mutated
 
 LINES = [f"a b{number % 3} c{number}" for number in range(40)]
@@ -79,8 +79,8 @@ def test_a_job_that_sorts_does_so_whoever_dies():
 def unsorted():
     """Reduce tasks that leave keys as they come."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(reduce_side, "sorted_keys", list)
-        patch.setattr(pair_sides, "_are_sorted", lambda pairs: True)
+        patch.setattr(mapper, "sorted_keys", list)
+        patch.setattr(mergers, "_are_sorted", lambda pairs: True)
         patch.setattr(PackedPairs, "take", lambda pairs, segment: False)
         yield
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from worker_orders import Gate, process_pool
 
-from map_reduce.workers.pool import ProcessWorkerPool
+from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 
 @pytest.fixture

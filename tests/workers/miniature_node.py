@@ -16,8 +16,8 @@ import worker_orders
 from worker_orders import NODE, Gate, order, start, telling
 
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.reserve import Births
+from map_reduce.workers.pool.pool import ProcessWorkerPool
+from map_reduce.workers.pool.spawner import Births
 
 
 def main(work: str, gate: str, scratch: str) -> None:

@@ -29,11 +29,11 @@ from worker_orders import (
 from map_reduce.client.shipping import _begun_by
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, changes, objects, rebuild
-from map_reduce.workers import reserve
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.port import Imported, JobKey
+from map_reduce.workers.pool import spawner
+from map_reduce.workers.protocol import Imported, JobKey
 
-pytestmark = pytest.mark.skipif(not reserve.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
 
 
 def test_from_the_third_job_on_they_come_from_the_template(scratch: Path) -> None:
@@ -95,10 +95,10 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         assert not is_ahead(b"", "2")
         assert not is_ahead(b"two", "2")
         assert is_ahead(b"one", "1")
-        monkeypatch.setattr(reserve, "AHEAD_MAX", 1)
+        monkeypatch.setattr(spawner, "AHEAD_MAX", 1)
         wait_for(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
-        monkeypatch.setattr(reserve, "_installed_at", lambda: "a package was updated")
+        monkeypatch.setattr(spawner, "_installed_at", lambda: "a package was updated")
         assert not is_ahead(b"two", "2")
 
 
@@ -144,8 +144,8 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         def end(self) -> None:
             pass
 
-    monkeypatch.setattr(reserve, "Template", Recorded)
-    births = reserve.Births(Launch("", 0, scratch), of_script=True)
+    monkeypatch.setattr(spawner, "Template", Recorded)
+    births = spawner.Births(Launch("", 0, scratch), of_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
         births.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
         births._with_packages(b"")
@@ -196,12 +196,12 @@ def test_generators_with_a_seed_keep_it(tmp_path: Path) -> None:
     )
     code = """
 import os
-from map_reduce.workers import template_process
-template_process.import_ahead(["no_such_module", "dice"])
+from map_reduce.workers.child import forkserver
+forkserver.import_ahead(["no_such_module", "dice"])
 import dice
 for _ in range(2):
     if not os.fork():
-        template_process.draw_anew()
+        forkserver.draw_anew()
         os.write(1, f"{dice.loaded.random()} {dice.fair.random()}\\n".encode())
         os._exit(0)
     os.wait()

@@ -7,8 +7,9 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import AttemptId, CheckWork, Functions, StartAttempt
 from map_reduce.messages.identifiers import Address
-from map_reduce.workers.pool import TURN_S, FairQueue
-from map_reduce.workers.port import Assignment, JobKey, LocalInput
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.pool.fair_queue import TURN_S, FairQueue
+from map_reduce.workers.protocol import Assignment, JobKey
 
 
 class Slots:

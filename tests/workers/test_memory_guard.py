@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.util.machine import MemoryRoom, Room
-from map_reduce.workers.memory import (
+from map_reduce.workers.memory_limits import (
     Greediest,
     OneProcessor,
     Warden,
@@ -241,7 +241,7 @@ def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(st
 
 
 SCORES = """
-from map_reduce.workers.process import _volunteer
+from map_reduce.workers.child.worker import _volunteer
 path = "/proc/self/oom_score_adj"
 with open(path, "w") as file:
     file.write("900")

@@ -40,10 +40,11 @@ from worker_orders import (
 )
 
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
-from map_reduce.workers import pool as slot
-from map_reduce.workers import reserve
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.port import Assignment, LocalInput, Made
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.pool import handle, idle, spawner
+from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool.pool import ProcessWorkerPool
+from map_reduce.workers.protocol import Assignment, Made
 
 pytestmark = pytest.mark.long
 
@@ -354,7 +355,7 @@ def test_processes_without_work_end_when_memory_is_short(
 ) -> None:
     with process_pool(scratch) as pool:
         waiting, clean = process_of(pool), clean_ones(pool)
-        monkeypatch.setattr(reserve, "is_crowded", lambda room: True)
+        monkeypatch.setattr(spawner, "is_crowded", lambda room: True)
         wait_until_gone(waiting)
         wait_until_gone(*clean)
         assert process_of(pool) not in (waiting, *clean)
@@ -375,9 +376,9 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
-    begin, for_a_slot = reserve.Child.__init__, reserve.Reserve.start
+    begin, for_a_slot = handle.Child.__init__, idle.Reserve.start
 
-    def slowly(child: reserve.Child, *given: Any) -> None:
+    def slowly(child: handle.Child, *given: Any) -> None:
         starters.append(threading.current_thread().name)
         is_starting.set()
         assert is_wanted.wait(WAIT_S)
@@ -385,12 +386,12 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
             raise OSError("too many open files")
         begin(child, *given)
 
-    def telling_of_it(*given: Any) -> reserve.Child:
+    def telling_of_it(*given: Any) -> handle.Child:
         is_wanted.set()
         return for_a_slot(*given)
 
-    monkeypatch.setattr(reserve.Child, "__init__", slowly)
-    monkeypatch.setattr(reserve.Reserve, "start", telling_of_it)
+    monkeypatch.setattr(handle.Child, "__init__", slowly)
+    monkeypatch.setattr(idle.Reserve, "start", telling_of_it)
     with process_pool(scratch) as pool:
         assert is_starting.wait(WAIT_S)
         assert process_of(pool)
@@ -543,7 +544,7 @@ def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
         for number, gate in enumerate(gates):
             start(pool, order(telling(gate, forever), [0], task=number))
             gate.wait()
-        monkeypatch.setattr(reserve, "REST_S", 10 * WAIT_S)
+        monkeypatch.setattr(idle, "REST_S", 10 * WAIT_S)
         pool.stop("job", "whole", 0)
         wait_for(lambda: len(pool._reserve._in_use) == 1)
         with pool._lock:

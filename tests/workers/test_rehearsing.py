@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.workers import process
+from map_reduce.workers.child import worker as process
 from map_reduce.workers.launch import Limits
 
 

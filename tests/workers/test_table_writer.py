@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from pyarrow import parquet
 
-from map_reduce.workers import segments
-from map_reduce.workers.segments import Formatted, writer_for
-from map_reduce.workers.telling import Stopped
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.functions import Formatted
+from map_reduce.execution.reduce import output
+from map_reduce.execution.reduce.output import writer_for
 
 
 def written(folder: Path, *parts: dict[Any, Any]) -> Any:
@@ -36,7 +37,7 @@ def written(folder: Path, *parts: dict[Any, Any]) -> Any:
 def test_parts_with_other_columns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_bytes_max: int
 ) -> None:
-    monkeypatch.setattr(segments, "INLINE_BYTES_MAX", inline_bytes_max)
+    monkeypatch.setattr(output, "INLINE_BYTES_MAX", inline_bytes_max)
     table = written(tmp_path, {"a": 1, "b": None}, {"c": 2.5}, {"d": {"x": "y"}})
     assert table.to_pydict() == {
         "key": ["a", "b", "c", "d"],

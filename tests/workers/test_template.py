@@ -37,12 +37,12 @@ from worker_orders import (
 )
 
 from map_reduce.util.machine import MemoryRoom, Room, memory_of
-from map_reduce.workers import pool as slot
-from map_reduce.workers import reserve
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.template_process import _Worker
+from map_reduce.workers.child.forkserver import _Worker
+from map_reduce.workers.pool import handle, idle, spawner
+from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool.pool import ProcessWorkerPool
 
-pytestmark = pytest.mark.skipif(not reserve.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
 
 
 @contextmanager
@@ -131,7 +131,7 @@ def test_workers_go_on_and_a_new_template_starts_if_theirs_is_killed(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(reserve, "REST_S", 0.5)  # the second worker is taken before others come
+    monkeypatch.setattr(idle, "REST_S", 0.5)  # the second worker is taken before others come
     with two_workers(scratch) as pool:
         worker = process_of(pool)
         former = template_of(worker)
@@ -159,7 +159,7 @@ def test_the_template_imports_all_library_modules_that_a_job_needs(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "job.py").write_text(A_JOB)
-    template = "import map_reduce.workers.template_process, sys; print(*sys.modules)"
+    template = "import map_reduce.workers.child.forkserver, sys; print(*sys.modules)"
     of_job, of_template = (
         set(
             subprocess.run(
@@ -168,7 +168,7 @@ def test_the_template_imports_all_library_modules_that_a_job_needs(
         )
         for program in ([str(tmp_path / "job.py")], ["-c", template])
     )
-    assert "map_reduce.workers.process" in of_job
+    assert "map_reduce.workers.child.worker" in of_job
     assert of_job <= of_template
 
 
@@ -198,8 +198,8 @@ def test_a_worker_that_its_template_has_paused_goes_on_when_that_dies(
 def test_a_template_that_is_suspended_is_replaced(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reserve, "REAP_WAIT_S", 0.1)
-    monkeypatch.setattr(reserve, "REST_S", 0.5)  # none is asked of the template meanwhile
+    monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
+    monkeypatch.setattr(idle, "REST_S", 0.5)  # none is asked of the template meanwhile
     with process_pool(scratch) as pool:
         assert clean_ones(pool)
         former = template_of(process_of(pool))
@@ -207,7 +207,7 @@ def test_a_template_that_is_suspended_is_replaced(
         with monkeypatch.context() as patch:
             patch.setattr(slot, "START_WAIT_S", 0.1)
             patch.setattr(slot, "START_TRIES", 1)
-            patch.setattr(reserve, "BIRTH_WAIT_S", 0.0)
+            patch.setattr(spawner, "BIRTH_WAIT_S", 0.0)
             for worker in workers_of():
                 worker.kill()
             wait_for(lambda: not any(child.is_there() for child in pool._reserve._clean))
@@ -242,7 +242,7 @@ def test_without_a_template_each_worker_is_an_interpreter(
 
 
 def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reserve, "HAS_TEMPLATES", False)
+    monkeypatch.setattr(spawner, "HAS_TEMPLATES", False)
     with process_pool(scratch) as pool:
         for die, how in (
             (lambda: os._exit(3), "exited with status 3"),
@@ -271,8 +271,8 @@ def test_workers_with_interpreters_of_their_own_are_watched_too(
     def fill(index: int, item: int) -> list[tuple[str, int]]:
         return [("filled", len([b"x" * (1 << 20) for _ in range(item)]))]
 
-    monkeypatch.setattr(reserve, "HAS_TEMPLATES", False)
-    monkeypatch.setattr(reserve, "MemoryRoom", Filling)
+    monkeypatch.setattr(spawner, "HAS_TEMPLATES", False)
+    monkeypatch.setattr(spawner, "MemoryRoom", Filling)
     with process_pool(scratch) as pool:
         assert run(pool, fill, [20]) == {"filled": [20]}
         failed = start(pool, order(fill, [2000], together=True)).failed()
@@ -298,7 +298,7 @@ def test_pythons_that_open_no_files_in_memory_have_templates_too(scratch, monkey
 def _session(index: int, item: Any) -> Any:
     template = psutil.Process(os.getppid())
     yield "own session", os.getsid(template.pid) == template.pid
-    yield "forked", "template_process" in " ".join(template.cmdline())
+    yield "forked", "forkserver" in " ".join(template.cmdline())
 
 
 @pytest.mark.parametrize("refusal", [None, NotImplementedError, OSError, ValueError])

@@ -26,8 +26,8 @@ from worker_orders import (
 )
 
 from map_reduce.messages import Failed, Outcome
-from map_reduce.workers import pool as slot
-from map_reduce.workers.pool import ProcessWorkerPool
+from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ import pytest
 from worker_orders import order, process_pool, run, start
 
 from map_reduce.messages import Failed
-from map_reduce.workers.beginning import without_secrets
+from map_reduce.workers.interpreter import without_secrets
 from map_reduce.workers.launch import Limits
 
 SECRETS = {

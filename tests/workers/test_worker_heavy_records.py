@@ -12,8 +12,9 @@ import msgspec
 from worker_orders import WAIT_S, Ends, Gate, files_in, forever, order, process_pool, start
 
 from map_reduce.messages import MapOutput, MapWork, Rest, StartAttempt
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.port import Assignment, LocalInput
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.pool.pool import ProcessWorkerPool
+from map_reduce.workers.protocol import Assignment
 
 
 def keeping_all(wanted: StartAttempt) -> StartAttempt:

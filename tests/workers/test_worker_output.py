@@ -14,8 +14,9 @@ import pytest
 from worker_orders import Ends, order, result_of
 
 from map_reduce.messages import WrittenLine
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.port import Assignment, LocalInput
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.pool.pool import ProcessWorkerPool
+from map_reduce.workers.protocol import Assignment
 
 
 def written(
@@ -103,7 +104,7 @@ def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPo
 def test_much_is_heard_whole_and_takes_no_room_for_long(
     pool: ProcessWorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.workers.printing.FREED_BYTES", 1 << 20)
+    monkeypatch.setattr("map_reduce.workers.capture.FREED_BYTES", 1 << 20)
 
     def say(index: int, item: Any) -> Any:
         print("x" * 3_000_000)

@@ -10,7 +10,7 @@ import msgspec
 from worker_orders import files_in, order, start
 
 from map_reduce.messages import MapOutput, MapWork, Skipping
-from map_reduce.workers.pool import ProcessWorkerPool
+from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 
 def test_the_file_of_a_run_that_failed_is_gone_where_the_next_one_needs_none(

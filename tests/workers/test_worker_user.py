@@ -19,8 +19,8 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages import MapOutput
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.embedded import embed
+from map_reduce.workers.crashes import read_note
 from map_reduce.workers.launch import WorkerUser
-from map_reduce.workers.telling import read_note
 
 NOBODY = pwd.getpwuid(65534).pw_name if os.getuid() == 0 else ""
 
@@ -30,7 +30,7 @@ needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs to become anothe
 def nobody_can_run_python() -> bool:
     if os.getuid() != 0:
         return False
-    command = [sys.executable, "-c", "import map_reduce.workers.process"]
+    command = [sys.executable, "-c", "import map_reduce.workers.child.worker"]
     with contextlib.suppress(PermissionError):
         return subprocess.run(command, user=NOBODY, group=65534, extra_groups=[]).returncode == 0
     return False

@@ -33,10 +33,11 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool import ProcessWorkerPool
-from map_reduce.workers.port import Assignment, LocalInput, Made, WorkerPool
-from map_reduce.workers.reserve import Births
+from map_reduce.workers.pool.pool import ProcessWorkerPool
+from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.protocol import Assignment, Made, WorkerPool
 
 NODE = "127.0.0.1:4711"
 WAIT_S = 30.0
@@ -182,7 +183,7 @@ def workers_of(node: int | None = None) -> list[psutil.Process]:
     found = []
     for child in children_of(node):
         with contextlib.suppress(psutil.NoSuchProcess):  # just ended, or not reaped yet
-            is_template = any("template_process" in word for word in child.cmdline())
+            is_template = any("forkserver" in word for word in child.cmdline())
             found += child.children() if is_template else [child]
     return found
 

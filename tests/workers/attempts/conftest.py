@@ -6,14 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from map_reduce.execution import batches
+from map_reduce.execution.map import collectors, mapper
+from map_reduce.execution.map import collectors as pair_sides
+from map_reduce.execution.map import collectors as summing
+from map_reduce.execution.shuffle import keys, partitions, spill
 from map_reduce.readers import lines
 from map_reduce.util import native
-from map_reduce.workers import calling as map_side
-from map_reduce.workers import keys as groups
-from map_reduce.workers import partitions as partitioned
-from map_reduce.workers import reading, shortcuts, spilling
-from map_reduce.workers import shortcuts as pair_sides
-from map_reduce.workers import shortcuts as summing
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -21,7 +20,7 @@ def two_records_at_first():
     """Inputs of tests are short: the loop for those after the first few records, too, is to see
     some of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(map_side, "RECORDS_AT_FIRST", 2)
+        patch.setattr(mapper, "RECORDS_AT_FIRST", 2)
         yield
 
 
@@ -39,8 +38,8 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     """With the compiled loops, where there are any, and without."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "python":
-            for module in (groups, map_side, pair_sides, partitioned, shortcuts, summing, spilling):
+            for module in (keys, mapper, pair_sides, partitions, collectors, summing, spill):
                 patch.setattr(module, "compiled", None)
-            patch.setattr(reading, "_on_demand", lambda data: None)
+            patch.setattr(batches, "_on_demand", lambda data: None)
             patch.setattr(lines, "lines_of", native.python_lines_of)
         yield

@@ -15,6 +15,10 @@ from typing import Any
 
 import map_reduce
 from map_reduce.client.shipping import recognised
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.shuffle.memory import Gauge
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -33,12 +37,8 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps
-from map_reduce.workers.attempt import run_attempt
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.memory import Gauge
-from map_reduce.workers.port import LocalInput, LocalSource
 
 NODE = Address("127.0.0.1", 9000)
 PHASES = {MapWork: "map", ReduceWork: "reduce", WholeWork: "whole"}
@@ -180,9 +180,9 @@ def failure_of_reduce(reduce: Callable[[Any, list[Any]], Any], items: list[Any])
 _CHILD = """
 import pickle, sys
 from pathlib import Path
-from map_reduce.workers.attempt import run_attempt
-from map_reduce.workers.functions import load_functions
-from map_reduce.workers.calling import Tracker
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.functions import load_functions
+from map_reduce.execution.progress import Tracker
 pickled, order, local, output = pickle.load(sys.stdin.buffer)
 outcome, path = run_attempt(order, local, output, Tracker(), load_functions(pickled), "n:1")
 sys.stdout.buffer.write(pickle.dumps((outcome, path)))

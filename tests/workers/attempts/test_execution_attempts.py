@@ -13,16 +13,18 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of, run_job
 from test_execution_read import file_split
 
+from map_reduce.execution.attempt import GC_THRESHOLD
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map import mapper
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.reduce.reducer import position_of
+from map_reduce.execution.shuffle.segments import HEADER
+from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
+from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
 from map_reduce.util.native import compiled
-from map_reduce.workers import calling as map_side
-from map_reduce.workers.attempt import GC_THRESHOLD
-from map_reduce.workers.calling import Tracker, position_of
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.port import LocalInput, LocalSource
-from map_reduce.workers.segments import HEADER, dump_lists
 
 COUNTING = LoadedFunctions(
     lambda n, line: [(w, 1) for w in line.split()], lambda w, c: sum(c), None
@@ -148,7 +150,7 @@ def test_garbage_collection_is_as_it_was() -> None:
 
 
 def test_a_combiner_bounds_what_a_frequent_key_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(map_side, "PAIRS_PER_SWEEP", 100)
+    monkeypatch.setattr(mapper, "PAIRS_PER_SWEEP", 100)
     lengths: list[int] = []
 
     def combine(key: str, values: list[int]) -> int:

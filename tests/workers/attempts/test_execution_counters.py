@@ -10,8 +10,8 @@ from execution_runs import attempt, items_split, reduce_work
 
 from map_reduce import counter
 from map_reduce.counters import counting
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, WholeWork
-from map_reduce.workers.functions import LoadedFunctions
 
 
 def map(index: int, item: Any) -> Iterator[tuple[Any, Any]]:

@@ -17,13 +17,14 @@ from test_execution_read import file_split
 from test_execution_spill import Tight
 
 from map_reduce import counter, reducers
+from map_reduce.execution.batches import Batch
+from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.map import mapper
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.work_stealing import REST_S_MIN, Extent, Remainder
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, Rest, Skipping, Split, WholeWork
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader
-from map_reduce.workers import calling as map_side
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions, prepared
-from map_reduce.workers.port import LocalInput
-from map_reduce.workers.reading import REST_S_MIN, Batch, Extent, Remainder
 
 LATER_S = 1000.0
 """By a clock that is so far ahead, every record has been heavy."""
@@ -149,7 +150,7 @@ def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], re
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece)
-        patch.setattr(map_side, "RECORDS_AT_FIRST", records)
+        patch.setattr(mapper, "RECORDS_AT_FIRST", records)
         path = here / "text"
         path.write_text("\n".join(lines))
         split = file_split(path, first_line=7)
@@ -369,8 +370,8 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
-    monkeypatch.setattr(map_side, "PAIRS_AT_FIRST", 2)
-    monkeypatch.setattr("map_reduce.workers.attempt.PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr(mapper, "PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
     tracker, while_writing = Tracker(), []
 
     class Writing(Tight):

@@ -17,6 +17,9 @@ from test_execution_read import file_split
 
 from map_reduce import counter
 from map_reduce.counters import counting
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.reduce.reducer import position_of
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -30,8 +33,6 @@ from map_reduce.messages import (
     Tally,
     WholeWork,
 )
-from map_reduce.workers.calling import Tracker, position_of
-from map_reduce.workers.functions import LoadedFunctions
 
 ANY = Skipping()
 

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 from execution_runs import attempt, items_split, reduce_work, results_of
 
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.shuffle.keys import method_of
 from map_reduce.messages import (
     Failed,
     MapOutput,
@@ -21,9 +23,7 @@ from map_reduce.messages import (
     WholeWork,
     Work,
 )
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.keys import method_of
-from map_reduce.workers.port import LocalInput
+from map_reduce.messages.local_files import LocalInput
 
 ANY = Skipping()
 RAISING: set[str] = set()

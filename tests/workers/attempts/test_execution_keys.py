@@ -16,16 +16,16 @@ import pytest
 from execution_runs import attempt_in_child, in_child, items_split, reduce_work, results_of
 
 from map_reduce.errors import BadKeyError
+from map_reduce.execution.shuffle.keys import PRIMES, Groups, form_of, hashes_of, partitions_of
 from map_reduce.messages import Failed, MapOutput, MapWork
 from map_reduce.pickling import dumps
-from map_reduce.workers.keys import PRIMES, Groups, form_of, hashes_of, partitions_of
 
 PARTITIONS = 1 << 20  # so many that no two hashes share one by chance
 
 _PARTITIONS_OF = f"""
 import os
 junk = [object() for _ in range(os.getpid() % 1000 * 10)]  # no address as in another process
-from map_reduce.workers.keys import hashes_of, partitions_of
+from map_reduce.execution.shuffle.keys import hashes_of, partitions_of
 import enum, dataclasses, datetime, decimal, math, types, typing
 class Colour(enum.Enum):
     RED = None

@@ -7,10 +7,12 @@ from execution_runs import attempt, folder, items_split
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.map import mapper
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.reduce import output
+from map_reduce.execution.shuffle import segments
 from map_reduce.messages import Failed, WholeWork
-from map_reduce.workers import calling, segments
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import prepared
 
 TEXTS = st.one_of(
     st.sampled_from(["", "a", "bc", "é", "\udc80"]),
@@ -37,8 +39,8 @@ def few(request):
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "in Python":
             patch.setattr(segments, "compiled", None)
-            patch.setattr(calling, "compiled", None)
-        patch.setattr("map_reduce.workers.calling.KEYS_AT_FIRST", 5)
+            patch.setattr(mapper, "compiled", None)
+        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 5)
         yield
 
 
@@ -93,8 +95,8 @@ def test_the_key_is_named_whose_line_has_an_end_within():
 
 
 def test_many_lines_are_written_as_they_come(monkeypatch):
-    monkeypatch.setattr("map_reduce.workers.segments.PIECE_BYTES", 64)
-    monkeypatch.setattr(segments, "INLINE_BYTES_MAX", 100)
+    monkeypatch.setattr("map_reduce.execution.shuffle.serialization.PIECE_BYTES", 64)
+    monkeypatch.setattr(output, "INLINE_BYTES_MAX", 100)
     records, data, form = saved(lambda key, values: [f"{key:03}"] * (key % 3), range(200))
     assert data == b"".join(b"%03d\n" % key * (key % 3) for key in range(200))
     assert (records, form) == (200, "lines")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.workers.calling import MapOutputWriter
-from map_reduce.workers.port import SMALL_BYTES_MAX
+from map_reduce.execution.map.output import MapOutputWriter
+from map_reduce.messages.local_files import SMALL_BYTES_MAX
 
 HALF = SMALL_BYTES_MAX // 2
 

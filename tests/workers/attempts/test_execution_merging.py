@@ -12,20 +12,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_execution_spill import Tight
 
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.reduce import external_sort
+from map_reduce.execution.reduce.external_sort import SortedRuns, whole
+from map_reduce.execution.shuffle.disk_list import ListValues
+from map_reduce.execution.shuffle.memory import Gauge, Unbounded
+from map_reduce.execution.shuffle.segments import encoded
+from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.messages import Failed, MapWork, Outcome, ReduceOutput
-from map_reduce.workers import spilling as merging
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.memory import Gauge, Unbounded
-from map_reduce.workers.segments import encoded
-from map_reduce.workers.spilling import SortedRuns, whole
-from map_reduce.workers.value_file import ValueFile
-from map_reduce.workers.values import ListValues
 
 
 @pytest.fixture(autouse=True, scope="module")
 def few_runs_at_a_time() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(merging, "FAN_IN", 3)
+        patch.setattr(external_sort, "FAN_IN", 3)
         yield
 
 
@@ -113,7 +113,7 @@ def test_in_whatever_order_keys_come_they_are_written_about_once(order: str, tim
         [(key, f"{key} {n} {'-' * 99}") for key in part] for part in parts for n in range(times)
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(merging, "FAN_IN", 16)
+        patch.setattr(external_sort, "FAN_IN", 16)
         got = reduced(splits, kept, Tight(5), size=100 * times)
     expected = [(key, [f"{key} {n} {'-' * 99}" for n in range(times)]) for key in sorted(keys)]
     assert got.results == expected
@@ -178,6 +178,6 @@ def test_an_odd_key_among_keys_in_order_does_not_multiply_the_spills(tmp_path, o
         return outcome.counts.spilled_bytes
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("map_reduce.workers.partitions.VALUES_MAX", 5)
-        patch.setattr("map_reduce.workers.spilling.FAN_IN", 64)
+        patch.setattr("map_reduce.execution.shuffle.partitions.VALUES_MAX", 5)
+        patch.setattr("map_reduce.execution.reduce.external_sort.FAN_IN", 64)
         assert spilled_bytes(odd) < 3 * spilled_bytes("k0500")

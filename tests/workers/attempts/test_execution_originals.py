@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import MapError, with_type_of
-from map_reduce.workers.raised import BYTES_MAX, pickled
+from map_reduce.pickling.exceptions import BYTES_MAX, pickled
 
 
 class OfKeywords(Exception):

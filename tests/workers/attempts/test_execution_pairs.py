@@ -16,21 +16,23 @@ from msgspec.structs import replace
 from test_execution_spill import Tight, as_lists, lazily, lists, yields
 
 from map_reduce import counter
+from map_reduce.execution import attempt as attempts
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.map import collectors, mapper
+from map_reduce.execution.map.collectors import PairSide, TableSide
+from map_reduce.execution.map.mapper import NotPlain
+from map_reduce.execution.reduce.mergers import PairReduceSide
+from map_reduce.execution.reduce.reducer import ReduceSide
+from map_reduce.execution.shuffle import pairs as shuffle_pairs
+from map_reduce.execution.shuffle import partitions as partitioned
+from map_reduce.execution.shuffle.keys import Groups
+from map_reduce.execution.shuffle.memory import Unbounded
+from map_reduce.execution.shuffle.pairs import NotInOrder, Pairs, are_mostly_different, grouped
+from map_reduce.execution.shuffle.segments import Segment
+from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs, Totals
 from map_reduce.messages import Failed, MapWork
 from map_reduce.util.ordering import in_order
-from map_reduce.workers import attempt as attempts
-from map_reduce.workers import calling as map_side
-from map_reduce.workers import partitions as pairs
-from map_reduce.workers import partitions as partitioned
-from map_reduce.workers import shortcuts as pair_sides
-from map_reduce.workers.calling import NotPlain, ReduceSide
-from map_reduce.workers.functions import prepared
-from map_reduce.workers.keys import Groups
-from map_reduce.workers.memory import Unbounded
-from map_reduce.workers.partitions import NotInOrder, Pairs, are_mostly_different, grouped
-from map_reduce.workers.segments import Segment, dump_lists
-from map_reduce.workers.shortcuts import PairReduceSide, PairSide, TableSide
-from map_reduce.workers.spilling import GroupTable, PackedPairs, Totals
 
 NAN = float("nan")
 
@@ -60,14 +62,14 @@ def often():
     """Looks after every other record, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("PAIRS_AT_FIRST", "RECORDS_AT_FIRST"):
-            patch.setattr(map_side, name, 2)
-        patch.setattr("map_reduce.workers.calling.KEYS_AT_FIRST", 2)
+            patch.setattr(mapper, name, 2)
+        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
-        patch.setattr(pairs, "SAMPLE", 8)
-        patch.setattr(pairs, "PICKED_MAX", 4)
-        patch.setattr(pair_sides, "SAMPLE", 8)
-        patch.setattr(pair_sides, "TABLE_SAMPLE", 1)
-        patch.setattr(pair_sides, "PAIRS_AT_A_TIME", 3)
+        patch.setattr(shuffle_pairs, "SAMPLE", 8)
+        patch.setattr(shuffle_pairs, "PICKED_MAX", 4)
+        patch.setattr(collectors, "SAMPLE", 8)
+        patch.setattr(collectors, "TABLE_SAMPLE", 1)
+        patch.setattr(collectors, "PAIRS_AT_A_TIME", 3)
         patch.setattr(PairSide, "_look_at", 8)
         yield
 
@@ -259,7 +261,7 @@ def taken(monkeypatch):
 def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     told = run(splits, prepared(lists, kept, None, True), [], Unbounded, 1)
-    if pair_sides.compiled is None and sorted_on_reducing:
+    if collectors.compiled is None and sorted_on_reducing:
         sorted_on_reducing = len(set(keys)) == len(keys)
         if held is PackedPairs:
             held = Groups if len(keys) > 8 and not sorted_on_reducing else Pairs
@@ -286,16 +288,16 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
 def test_when_it_is_taken_where_there_is_no_order(taken, keys, held):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     run(splits, prepared(lists, kept, None), [], Unbounded, 1)
-    if pair_sides.compiled is None and held is PackedPairs:
+    if collectors.compiled is None and held is PackedPairs:
         held = Pairs
-    elif pair_sides.compiled is None and str in map(type, keys):
+    elif collectors.compiled is None and str in map(type, keys):
         held = Groups  # there is no table that would have taken them
     assert taken == {"map": [held] * 2, "reduce": 0}
 
 
 @pytest.fixture
 def with_tables():
-    if pair_sides.compiled is None:
+    if collectors.compiled is None:
         pytest.skip("tables are compiled")
 
 
@@ -317,7 +319,7 @@ def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map
 @pytest.mark.usefixtures("with_tables")
 @pytest.mark.parametrize("map_", [lists, yields])
 def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatch):
-    monkeypatch.setattr(pairs, "SAMPLE", 64)
+    monkeypatch.setattr(shuffle_pairs, "SAMPLE", 64)
     splits = [[[(f"sensor {n % 41}", n)] for n in range(600)]] * 2
     given = splits, prepared(map_, kept, None), [], Unbounded, 1
     got = run(*given)
@@ -328,7 +330,7 @@ def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatc
 
 @pytest.mark.parametrize("period", [9973, 20_000, 50_021])
 def test_keys_that_come_in_turn_are_not_mostly_different(period, monkeypatch):
-    monkeypatch.setattr(pairs, "SAMPLE", 4096)
+    monkeypatch.setattr(shuffle_pairs, "SAMPLE", 4096)
     assert not are_mostly_different([n % period for n in range(5 * period)])
     assert are_mostly_different(range(5 * period))
 
@@ -465,7 +467,7 @@ def test_keys_that_are_in_no_one_order_are_told(odd):
     [(1, True), (1.5, True), (4, False), (40, False), (10_000, False), (100_003, False)],
 )
 def test_how_many_keys_are_different_is_told_from_some(monkeypatch, times, different):
-    monkeypatch.setattr(pairs, "SAMPLE", 1 << 12)
+    monkeypatch.setattr(shuffle_pairs, "SAMPLE", 1 << 12)
     keys = [int(n / times) for n in range(100_003)]
     random.Random(1).shuffle(keys)
     assert are_mostly_different(keys) is different

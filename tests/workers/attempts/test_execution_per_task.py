@@ -9,9 +9,9 @@ from execution_runs import attempt, folder, items_split, results_of, run_job
 
 from map_reduce.counters import Begun, PerTask
 from map_reduce.errors import MapError, ReduceError
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, Skipping, WholeWork
-from map_reduce.workers.functions import prepared
-from map_reduce.workers.segments import dump_lists, load
 
 
 class CountInMemory(PerTask):

@@ -22,6 +22,8 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
+from map_reduce.execution.batches import batches_of, name_of
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.messages import (
     BlockItems,
     BlockRef,
@@ -33,12 +35,10 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
 from map_reduce.readers.lines import look
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.port import LocalInput
-from map_reduce.workers.reading import batches_of, name_of
 
 REF = BlockRef("b", 0, b"")
 PACKERS: dict[str, Callable[[bytes], bytes]] = {

@@ -15,6 +15,11 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from map_reduce import maps, reducers
+from map_reduce.execution import attempt as attempts
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.map import builtin_maps, collectors
+from map_reduce.execution.map.builtin_maps import literal_of
+from map_reduce.execution.map.collectors import SumSide
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -29,13 +34,9 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader
 from map_reduce.util import native
-from map_reduce.workers import attempt as attempts
-from map_reduce.workers import shortcuts
-from map_reduce.workers.functions import prepared
-from map_reduce.workers.port import LocalInput
-from map_reduce.workers.shortcuts import SumSide, literal_of
 
 pytestmark = pytest.mark.skipif(native.compiled is None, reason="there is no compiled part")
 
@@ -135,7 +136,7 @@ def test_the_same_as_by_calls(text, function, reduce, partitions, piece_bytes):
 @pytest.fixture
 def only_quickly(monkeypatch):
     """Nothing is mapped in the ordinary way."""
-    if shortcuts.compiled is None:
+    if collectors.compiled is None:
         pytest.skip("these loops are in Python")
 
     def fail(side):
@@ -191,8 +192,8 @@ def test_the_part_of_a_pattern_that_stands_for_itself(pattern, literal):
 
 def test_lines_that_take_long_are_left_to_the_ordinary_way(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
-    monkeypatch.setattr(shortcuts, "HEAVY_AFTER_S", 0.0)
-    monkeypatch.setattr(shortcuts, "HEAVY_S", 0.0)
+    monkeypatch.setattr(builtin_maps, "HEAVY_AFTER_S", 0.0)
+    monkeypatch.setattr(collectors, "HEAVY_S", 0.0)
     left = []
     add_up = SumSide.run_sums
     monkeypatch.setattr(SumSide, "run_sums", lambda side: left.append(1) or add_up(side))

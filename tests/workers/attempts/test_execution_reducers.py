@@ -13,11 +13,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
+from map_reduce.execution.functions import LoadedFunctions, adds_up, load_functions, prepared
+from map_reduce.execution.map import mapper
 from map_reduce.messages import MapWork, Skipping, WholeWork
 from map_reduce.pickling import dumps
-from map_reduce.workers import calling as map_side
-from map_reduce.workers.functions import LoadedFunctions, load_functions, prepared
-from map_reduce.workers.shortcuts import adds_up
 
 NAN = float("nan")
 KEYS = st.sampled_from(["a", "b", 1, 1.0, True, None, NAN, (1, None)])
@@ -104,8 +103,8 @@ def check_a_job(reducer, values, data):
     partitions = data.draw(st.integers(1, 2))
     monkeypatch = pytest.MonkeyPatch()
     with monkeypatch.context() as patch:  # so that parts are combined again, with further values
-        patch.setattr(map_side, "PAIRS_PER_SWEEP", data.draw(st.sampled_from([1, 3, 1 << 18])))
-        patch.setattr(map_side, "VALUES_PER_KEY", data.draw(st.integers(1, 4)))
+        patch.setattr(mapper, "PAIRS_PER_SWEEP", data.draw(st.sampled_from([1, 3, 1 << 18])))
+        patch.setattr(mapper, "VALUES_PER_KEY", data.draw(st.integers(1, 4)))
         got = in_job(splits, reducer, partitions)
     records = [record for split in splits for record in split]
     assert spelt(got) == spelt(sequential(records, reducer))

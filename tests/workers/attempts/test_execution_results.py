@@ -12,19 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.errors import ReduceError
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.reduce import output
+from map_reduce.execution.reduce.output import INLINE_BYTES_MAX, PART_RECORDS_MAX, ResultWriter
+from map_reduce.execution.shuffle import segments
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, at_a_time
 from map_reduce.messages import WholeWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
-from map_reduce.workers import segments
-from map_reduce.workers.functions import LoadedFunctions, prepared
-from map_reduce.workers.port import LocalInput
-from map_reduce.workers.segments import (
-    INLINE_BYTES_MAX,
-    PART_RECORDS_MAX,
-    PIECE_BYTES,
-    ResultWriter,
-    at_a_time,
-)
-from map_reduce.workers.telling import Stopped
+from map_reduce.messages.local_files import LocalInput
 
 
 def parts_in(data: bytes) -> list[tuple[list, list]]:
@@ -41,8 +37,8 @@ def parts_in(data: bytes) -> list[tuple[list, list]]:
     st.integers(0, 300),
 )
 def test_all_results_are_there_in_order_however_they_come(monkeypatch_module, batches, most, room):
-    monkeypatch_module.setattr(segments, "PART_RECORDS_MAX", most)
-    monkeypatch_module.setattr(segments, "INLINE_BYTES_MAX", room)
+    monkeypatch_module.setattr(output, "PART_RECORDS_MAX", most)
+    monkeypatch_module.setattr(output, "INLINE_BYTES_MAX", room)
     with folder() as here:
         writer = ResultWriter(here / "out")
         for batch in batches:
@@ -84,7 +80,7 @@ def test_a_part_is_bounded_in_bytes_too():
 
 
 def test_the_result_that_does_not_pickle_is_named_whichever_part_it_is_in(monkeypatch_module):
-    monkeypatch_module.setattr(segments, "PART_RECORDS_MAX", 3)
+    monkeypatch_module.setattr(output, "PART_RECORDS_MAX", 3)
     with folder() as here:
         writer = ResultWriter(here / "out")
         writer.keys += range(10)

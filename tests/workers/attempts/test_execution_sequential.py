@@ -17,10 +17,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import counter
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map import mapper
 from map_reduce.messages import ReduceOutput, WholeWork
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.workers import calling as map_side
-from map_reduce.workers.functions import LoadedFunctions
 
 Pairs = list[tuple[Any, Any]]
 
@@ -209,8 +209,8 @@ def test_any_job_gives_what_a_sequential_run_gives(
 ) -> None:
     expected = sequential(records, functions)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(map_side, "PAIRS_PER_SWEEP", sweep)
-        patch.setattr(map_side, "VALUES_PER_KEY", 1)
+        patch.setattr(mapper, "PAIRS_PER_SWEEP", sweep)
+        patch.setattr(mapper, "VALUES_PER_KEY", 1)
         found = run_job(functions, split_up(records, cuts), partitions, per_task)
         check(found, expected, ordered=per_task == 1)
         with folder() as here:

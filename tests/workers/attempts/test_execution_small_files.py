@@ -21,6 +21,9 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
+from map_reduce.execution.batches import batches_of, name_of
+from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.progress import Tracker
 from map_reduce.messages import (
     BadRecord,
     Failed,
@@ -33,9 +36,6 @@ from map_reduce.messages import (
     size_bytes_of,
 )
 from map_reduce.readers import split_reader
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions, prepared
-from map_reduce.workers.reading import batches_of, name_of
 
 ANY = Skipping()
 

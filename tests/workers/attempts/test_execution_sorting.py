@@ -9,13 +9,14 @@ from hypothesis import strategies as st
 
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
+from map_reduce.execution.functions import adds_up, prepared
+from map_reduce.execution.map import sort_sample
+from map_reduce.execution.map.sort_sample import _quantiles
+from map_reduce.execution.shuffle import partitions
+from map_reduce.execution.shuffle.ranges import RangePartitioner
+from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
 from map_reduce.util.ordering import in_order
-from map_reduce.workers import partitions
-from map_reduce.workers.functions import prepared
-from map_reduce.workers.partitions import RangePartitioner, _quantiles
-from map_reduce.workers.segments import dump_lists, load
-from map_reduce.workers.shortcuts import adds_up
 
 NAN = float("nan")
 
@@ -229,7 +230,7 @@ def test_of_records_that_fail_half_way_nothing_is_in_the_sample(bad):
 
 
 def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
-    monkeypatch.setattr(partitions, "SAMPLE_S_MAX", 0.0)
+    monkeypatch.setattr(sort_sample, "SAMPLE_S_MAX", 0.0)
     seen = []
 
     def slow(index, item):
@@ -242,7 +243,7 @@ def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
     monkeypatch.setattr(partitions, "BOUNDS_BYTES_MAX", 5000)
     letters = [[(letter * 1000, 1)] for letter in "abcdefgh"]
     assert [bound[0] for bound in sampled(letters, ranges=8)] == ["c", "e", "g"]
-    monkeypatch.setattr(partitions, "SAMPLE_PAIRS_MAX", 10)
+    monkeypatch.setattr(sort_sample, "SAMPLE_PAIRS_MAX", 10)
     seen.clear()
     sampled(range(99), lambda index, n: slow(index, n) * 5)
     assert len(seen) == 2

@@ -16,24 +16,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_execution_sequential import check, inputs, jobs, last, sequential
 
+from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.map import mapper
+from map_reduce.execution.reduce import external_sort
+from map_reduce.execution.reduce.reducer import position_of
+from map_reduce.execution.shuffle import partitions as partitioned
+from map_reduce.execution.shuffle import spill
+from map_reduce.execution.shuffle.disk_list import ListValues
+from map_reduce.execution.shuffle.memory import MemoryGauge, Pace, bound_of, memory_of_machine
+from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.shuffle.spill import Runs
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
 from map_reduce.util.machine import machine_is_short
 from map_reduce.util.native import bytes_of_tables
-from map_reduce.workers import calling as map_side
-from map_reduce.workers import partitions as partitioned
-from map_reduce.workers import spilling
-from map_reduce.workers import spilling as merging
-from map_reduce.workers.calling import position_of
-from map_reduce.workers.functions import LoadedFunctions, prepared
-from map_reduce.workers.memory import (
-    MemoryGauge,
-    Pace,
-    bound_of,
-    memory_of_machine,
-)
-from map_reduce.workers.segments import dump_lists
-from map_reduce.workers.spilling import Runs
-from map_reduce.workers.values import ListValues
 
 pytestmark = pytest.mark.long
 
@@ -70,11 +65,11 @@ def often():
     """Looks after every other pair, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("PAIRS_AT_FIRST", "RECORDS_AT_FIRST"):
-            patch.setattr(map_side, name, 2)
-        patch.setattr("map_reduce.workers.attempt.PAIRS_AT_FIRST", 2)
-        patch.setattr("map_reduce.workers.calling.KEYS_AT_FIRST", 2)
+            patch.setattr(mapper, name, 2)
+        patch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
+        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
-        patch.setattr(merging, "FAN_IN", 3)
+        patch.setattr(external_sort, "FAN_IN", 3)
         yield
 
 
@@ -238,7 +233,7 @@ def test_one_record_that_gives_more_than_fits_is_put_on_disk_while_it_gives():
     def side_groups():
         import gc
 
-        return max((o for o in gc.get_objects() if type(o) is map_side.Groups), key=len, default=())
+        return max((o for o in gc.get_objects() if type(o) is mapper.Groups), key=len, default=())
 
     functions = LoadedFunctions(map, total, None)
     with folder() as here:
@@ -384,9 +379,9 @@ def test_a_process_that_begins_past_its_bound_gets_a_step():
 def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     """Measured by the interpreter's count of objects, which is the same in every run. What is put
     on disk is so about once by the map tasks, and once by the reduce task."""
-    for module in (partitioned, spilling):
+    for module in (partitioned, spill):
         monkeypatch.setattr(module, "VALUES_MAX", 256)
-    monkeypatch.setattr(merging, "FAN_IN", 64)
+    monkeypatch.setattr(external_sort, "FAN_IN", 64)
     bound, peak, on_disk = 1_500_000, 0, 0
     add = Runs.add
 

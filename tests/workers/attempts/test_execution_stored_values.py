@@ -19,25 +19,24 @@ from execution_runs import folder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from map_reduce.execution.functions import InOrder
+from map_reduce.execution.shuffle import disk_list, value_file
+from map_reduce.execution.shuffle.disk_list import ListValues, StoredValues, Values
+from map_reduce.execution.shuffle.serialization import dumps
+from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.util.ordering import in_order
-from map_reduce.workers import value_file
-from map_reduce.workers import values as stored_values
-from map_reduce.workers.functions import InOrder
-from map_reduce.workers.segments import dumps
-from map_reduce.workers.value_file import ValueFile
-from map_reduce.workers.values import ListValues, StoredValues, Values
 
 
 @pytest.fixture(autouse=True, scope="module")
 def small_pieces() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stored_values, "VALUES_MAX", 4)
-        patch.setattr(stored_values, "VALUES_AT_FIRST", 3)
+        patch.setattr(disk_list, "VALUES_MAX", 4)
+        patch.setattr(disk_list, "VALUES_AT_FIRST", 3)
         patch.setattr(value_file, "PIECES_KEPT", 2)
-        patch.setattr(stored_values, "PIECE_BYTES_MAX", 0)  # so that no slice is a plain list
-        patch.setattr(stored_values, "SORTED_VALUES", 5)
-        patch.setattr(stored_values, "FAN_IN", 2)
-        patch.setattr(stored_values, "RUNS_MAX", 6)
+        patch.setattr(disk_list, "PIECE_BYTES_MAX", 0)  # so that no slice is a plain list
+        patch.setattr(disk_list, "SORTED_VALUES", 5)
+        patch.setattr(disk_list, "FAN_IN", 2)
+        patch.setattr(disk_list, "RUNS_MAX", 6)
         yield
 
 
@@ -253,7 +252,7 @@ def test_they_can_be_read_after_reduce_and_by_several_threads() -> None:
 
 
 def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stored_values, "PIECE_BYTES_MAX", 1000)
+    monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1000)
     with folder() as here:
         values = stored(here, range(10_000))
         assert type(values[:5]) is list

@@ -16,14 +16,15 @@ from hypothesis import strategies as st
 
 from map_reduce.client.shipping import recognised
 from map_reduce.counters import PlainSum
+from map_reduce.execution.functions import LoadedFunctions, adds_up
+from map_reduce.execution.map import collectors
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.reduce.mergers import SumReduceSide
+from map_reduce.execution.reduce.output import ResultWriter
+from map_reduce.execution.shuffle.memory import Unbounded
+from map_reduce.execution.shuffle.segments import as_sums, encoded, header_of
+from map_reduce.execution.shuffle.spill import decoded_whole
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
-from map_reduce.workers import shortcuts as summing
-from map_reduce.workers.calling import Tracker
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.memory import Unbounded
-from map_reduce.workers.segments import ResultWriter, as_sums, encoded, header_of
-from map_reduce.workers.shortcuts import SumReduceSide, adds_up
-from map_reduce.workers.spilling import decoded_whole
 
 
 def run_job(splits, map, reduce, combine, partitions):
@@ -170,7 +171,7 @@ def test_a_value_that_cannot_be_added_is_an_error_of_reduce_as_ever():
 
 
 def test_a_late_float_is_noticed(monkeypatch):
-    monkeypatch.setattr(summing, "LOOK_LATER", 1)
+    monkeypatch.setattr(collectors, "LOOK_LATER", 1)
     pairs = [("a", 1)] * 9 + [("a", 0.1)] * 10
     records = [[pair] for pair in pairs]
     assert run_job([records], identity, total, None, 2) == {"a": sum([1] * 9 + [0.1] * 10)}
@@ -271,7 +272,7 @@ def test_ints_that_come_of_values_of_another_kind_are_no_sums(mapping):
 
 @pytest.mark.parametrize("mapping", [identity, yielded])
 def test_a_late_key_that_needs_care_is_noticed(monkeypatch, mapping):
-    monkeypatch.setattr(summing, "LOOK_LATER", 1)
+    monkeypatch.setattr(collectors, "LOOK_LATER", 1)
     pairs = [("a", 1)] * 9 + [(float("nan"), 1), (float("nan"), 2), ((1, None), 3), ((1, None), 4)]
     records = [[pair] for pair in pairs]
     got = run_job([records, records], mapping, total, None, 2)
@@ -373,7 +374,7 @@ def values_and_total(key, values):
 def test_reduce_gets_one_sum_if_only_the_combiner_adds():
     splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognised(total), 2)
-    sums = 2 if summing.compiled is None else 1  # without a table: one from each split
+    sums = 2 if collectors.compiled is None else 1  # without a table: one from each split
     assert got == {"a": (sums, 10), "b": (sums, 6), "c": (1, 5)}
 
 

@@ -10,11 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.map import collectors, mapper
+from map_reduce.execution.reduce import mergers
+from map_reduce.execution.shuffle import spill
 from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
 from map_reduce.util.native import compiled
-from map_reduce.workers import calling, shortcuts, spilling
-from map_reduce.workers.functions import prepared
 
 if compiled is None:
     pytest.skip("installed without the compiled part", allow_module_level=True)
@@ -33,7 +35,7 @@ def total(key, values):
 
 
 def without_tables(patch) -> None:
-    for module in (spilling, shortcuts, calling):
+    for module in (spill, collectors, mapper):
         patch.setattr(module, "compiled", None)
 
 
@@ -69,9 +71,9 @@ def test_results_are_the_same_in_the_same_order(
     given_ = functions, [items_split(split) for split in splits], partitions, per_task
     with pytest.MonkeyPatch.context() as patch:
         if is_large:
-            for module in (spilling, shortcuts):
+            for module in (spill, collectors):
                 patch.setattr(module, "KEYS_MOVED_MAX", 1)
-            patch.setattr(shortcuts, "PICKLED_MIN", 1)
+            patch.setattr(mergers, "PICKLED_MIN", 1)
         got = run_job(*given_)
         without_tables(patch)
         assert list(map(repr, got)) == list(map(repr, run_job(*given_)))

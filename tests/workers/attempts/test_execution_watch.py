@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.workers import calling as map_side
-from map_reduce.workers import partitions as partitioned
-from map_reduce.workers.calling import Watch, users_frames
+from map_reduce.execution.map import mapper
+from map_reduce.execution.profiler import Watch, users_frames
+from map_reduce.execution.shuffle import partitions
 
-OURS = map_side.__file__
-READY_MADE = OURS.replace("workers/calling.py", "reducers.py")
+OURS = mapper.__file__
+READY_MADE = OURS.replace("execution/map/mapper.py", "reducers.py")
 LIBRARY = codecs.__file__
 INSTALLED = LIBRARY.replace("codecs.py", "site-packages/tool.py")
 USERS = "/home/me/job.py"
@@ -57,7 +57,7 @@ def test_real_frames():
     groups = {Key(): []}
     assert not any(seen), "there is no machinery under this"
     seen.clear()
-    list(partitioned.written(groups, 1, plain=True))
+    list(partitions.written(groups, 1, plain=True))
     assert seen
     assert all(seen)
 

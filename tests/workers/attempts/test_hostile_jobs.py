@@ -22,21 +22,23 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
 
 from map_reduce import reducers
+from map_reduce.execution.functions import prepared
+from map_reduce.execution.map import collectors, mapper
+from map_reduce.execution.reduce import external_sort, overflow
+from map_reduce.execution.shuffle import disk_list, partitions, spill, tables, value_file
 from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
 from map_reduce.util import native
 from map_reduce.util.ordering import in_order
-from map_reduce.workers import calling, partitions, shortcuts, spilling, value_file, values
-from map_reduce.workers.functions import prepared
 
 JOBS = 400
 
 SMALL = {
-    calling: {"PAIRS_AT_FIRST": 3, "PAIRS_PER_SWEEP": 8, "VALUES_PER_KEY": 2, "KEYS_AT_FIRST": 2},
-    shortcuts: {"PAIRS_AT_A_TIME": 4, "SAMPLE": 4, "TABLE_SAMPLE": 2, "PICKLED_MIN": 4},
-    shortcuts.PairSide: {"_look_at": 4},
+    mapper: {"PAIRS_AT_FIRST": 3, "PAIRS_PER_SWEEP": 8, "VALUES_PER_KEY": 2, "KEYS_AT_FIRST": 2},
+    collectors: {"PAIRS_AT_A_TIME": 4, "SAMPLE": 4, "TABLE_SAMPLE": 2, "PICKLED_MIN": 4},
+    collectors.PairSide: {"_look_at": 4},
     partitions: {"VALUES_MAX": 7, "PICKED_MAX": 20},
-    spilling: {"FAN_IN": 3, "PARTS": 3, "GROUP_VALUES_MAX": 30, "KEYS_AT_A_TIME": 3},
-    values: {"VALUES_MAX": 4, "VALUES_AT_FIRST": 3, "SORTED_VALUES": 9, "FAN_IN": 2},
+    spill: {"FAN_IN": 3, "PARTS": 3, "GROUP_VALUES_MAX": 30, "KEYS_AT_A_TIME": 3},
+    disk_list: {"VALUES_MAX": 4, "VALUES_AT_FIRST": 3, "SORTED_VALUES": 9, "FAN_IN": 2},
     value_file: {"PIECES_KEPT": 2},
 }
 
@@ -340,19 +342,19 @@ def run_tasks(job, records, draw, again=False):
 
 
 FORMS = [
-    (spilling.Spiller, "spill"),
-    (spilling.SortedRuns, "merged"),
-    (spilling.Overflow, "_cut"),
-    (values.StoredValues, "view"),
-    (values.Values, "sort_with"),
+    (spill.Spiller, "spill"),
+    (external_sort.SortedRuns, "merged"),
+    (overflow.Overflow, "_cut"),
+    (disk_list.StoredValues, "view"),
+    (disk_list.Values, "sort_with"),
     (value_file.PieceCache, "_release_pins"),
 ]
 COMPILED_FORMS = [
-    (spilling.SumTable, "written"),
-    (spilling.GroupTable, "written"),
-    (spilling.GroupTable, "packed"),
-    (spilling.PackedPairs, "written"),
-    (spilling.PackedPairs, "grouped"),
+    (tables.SumTable, "written"),
+    (tables.GroupTable, "written"),
+    (tables.GroupTable, "packed"),
+    (tables.PackedPairs, "written"),
+    (tables.PackedPairs, "grouped"),
 ]
 
 

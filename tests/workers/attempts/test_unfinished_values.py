@@ -6,10 +6,10 @@ import pytest
 from execution_runs import attempt, items_split, reduce_work, results_of
 from test_execution_spill import Tight
 
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map import mapper
+from map_reduce.execution.shuffle.references import objects_in_use, positions_with
 from map_reduce.messages import Failed, MapWork
-from map_reduce.workers import calling
-from map_reduce.workers.functions import LoadedFunctions
-from map_reduce.workers.references import objects_in_use, positions_with
 
 SESSIONS = 3000
 
@@ -39,7 +39,7 @@ def test_a_list_that_is_filled_after_its_yield(tmp_path, key, sorts, spills):
 
 
 def test_the_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monkeypatch):
-    monkeypatch.setattr(calling, "PAIRS_PER_SWEEP", 100)
+    monkeypatch.setattr(mapper, "PAIRS_PER_SWEEP", 100)
 
     def sessions(index, count):
         for number in range(count):

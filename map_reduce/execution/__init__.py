@@ -1,0 +1,1 @@
+"""Runs one attempt at a task inside a worker process: bytes in, bytes out."""

@@ -1,0 +1,559 @@
+"""Runs one attempt at one task, from its order to its outcome.
+
+Every error inside becomes an outcome here, and nowhere else. The worker sees an exception only if
+this code itself has a defect.
+
+    order ── MapWork ────▶ read ─▶ map ─▶ group ─▶ combine ─▶ segments in the output file
+          ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
+          ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
+                           others, as MapWork
+          ── SampleWork ─▶ read ─▶ map ─▶ keys that define the ranges of a sorted job
+
+A whole job in one task uses the same segments as any other. So a function that works on three lines
+also works on three million: keys and values must pickle, and reduce gets copies.
+
+**Bad records** can be left out if the job allows it. An attempt starts like any other, so
+``on_bad_record`` costs nothing until a record fails. Then the attempt starts over with the classes
+here. They call user code for one record at a time, and take either all of its results or none, so a
+record that fails half way leaves no pair and no count. Keys are grouped record by record, and in a
+job that sorts they are compared with themselves. So a key whose own methods raise is found at its
+record. If it raises only next to other keys, it is found at the record that brings them together,
+if both are in one dict.
+
+These are left out: a record whose map raises or returns something other than pairs, or whose keys
+are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
+file, or the rest of one, that cannot be read; a key whose reduce raises or returns something that
+does not pickle; and records and keys that have ended earlier attempts with their processes, which
+are not even read (``Skipping.known``). A fault of the node, such as a missing package, leaves out
+nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
+
+If a combiner raises for some values, nothing is left out: reduce gets the values as they are.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, TypeVar
+
+from map_reduce.counters import counting, pausing, telling
+from map_reduce.errors import (
+    ClusterError,
+    InputError,
+    MapError,
+    MapReduceError,
+    ReduceError,
+)
+from map_reduce.execution.bad_records import Guard, GuardedMapSide, GuardedReduceSide
+from map_reduce.execution.batches import Batch, batches_of, lumps_of, name_of, origin_of
+from map_reduce.execution.doubts import UnconfirmedRecords
+from map_reduce.execution.failures import (
+    Stopped,
+    classify_own,
+    failed_with,
+    failure_of,
+    let_go,
+    memory_advice,
+    on,
+    shown,
+)
+from map_reduce.execution.faults import Fault
+from map_reduce.execution.functions import (
+    LoadedFunctions,
+    adds_up,
+    prepare,
+    reduces_by_adding,
+    unformatted,
+)
+from map_reduce.execution.map.builtin_maps import NotReadyMade, ReadySide, is_ready_made
+from map_reduce.execution.map.collectors import NotSums, SumSide, goes_by_pairs, pair_side_of
+from map_reduce.execution.map.mapper import (
+    MapSide,
+    NotPlain,
+)
+from map_reduce.execution.map.output import MapOutputWriter
+from map_reduce.execution.map.replay_buffer import Remembering, remembering
+from map_reduce.execution.map.sort_sample import sample_bounds
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.reduce.mergers import (
+    PairReduceSide,
+    SumReduceSide,
+    TotalsReduceSide,
+    adds_totals,
+)
+from map_reduce.execution.reduce.output import writer_for
+from map_reduce.execution.reduce.reducer import ReduceSide
+from map_reduce.execution.shuffle.keys import KeyFault, fault_of
+from map_reduce.execution.shuffle.memory import Gauge, MemoryGauge, bound_of
+from map_reduce.execution.shuffle.ranges import RangePartitioner, Unsortable
+from map_reduce.execution.shuffle.segments import as_sums
+from map_reduce.execution.shuffle.sources import Sources, UselessSources
+from map_reduce.execution.shuffle.spill import HeldPairs, Runs, Spiller, decoded_whole
+from map_reduce.execution.work_stealing import Extent
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.work import (
+    Checked,
+    CheckWork,
+    Counts,
+    Failed,
+    Failure,
+    MapOutput,
+    MapWork,
+    Outcome,
+    ReduceOutput,
+    ReduceWork,
+    SampleWork,
+    StartAttempt,
+    Tally,
+    WholeWork,
+    Work,
+    size_bytes_of,
+)
+from map_reduce.pickling import dumps
+
+# ------------------------------------------------------------------ the attempt
+
+
+GC_THRESHOLD = (200_000, 20, 100)
+"""Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
+of the time of the jobs in benchmarks/kernel.py."""
+
+
+def run_attempt(
+    order: StartAttempt,
+    local: LocalInput,
+    output: Path,
+    tracker: Tracker,
+    functions: LoadedFunctions,
+    node: str,
+    gauge: Gauge | None = None,
+    small: bytearray | None = None,
+) -> tuple[Outcome, Path | None]:
+    """Carry out an order.
+
+    The user's functions run in the calling thread. Other threads can read ``tracker`` meanwhile.
+
+    Args:
+        local: the files with the attempt's fetched input.
+        output: the file to create if the output does not fit into the outcome.
+        node: this node's address, for messages.
+        gauge: decides when to write data in memory to disk. The default is the limit for a single
+            process on the machine.
+        small: receives the output of a map instead of the file, if it is small.
+
+    Returns:
+        The outcome, and ``output`` if it was created: for a map always, unless ``small`` has the
+        output; for others if the results are large. The name of a MapOutput, and of the BlockRef of
+        large results, is empty: the node adds it. After a failure there is no file.
+    """
+    attempt = order.attempt
+    tracker.extent = extent_of(order.work)
+    advice = memory_advice(order.memory_mb_max)
+    try:
+        with (
+            _seldom_collecting(),
+            counting() as counted,
+            telling(lambda: tracker.origin()),
+            pausing(tracker.extent.paused),
+        ):
+            prepare(functions, output.parent)
+            gauge = gauge or MemoryGauge(bound_of(order.memory_mb_max, slots=1))
+            given = order, local, output, tracker, functions, counted, gauge, small
+            return _Attempt(*given).run()
+    except Stopped as stopped:
+        tight = stopped.is_out_of_memory
+        if tight:
+            let_go(stopped)
+        failed = stopped.failed(attempt, node, advice if tight else "")
+    except UnconfirmedRecords as doubts:
+        failed = doubts.failed(attempt, node, tracker.extent.rest)
+    except UselessSources as useless:
+        assert isinstance(order.work, ReduceWork)
+        sources = order.work.sources
+        lost = tuple(sources[number] for number in useless.numbers)
+        failed = Failed(failure_of(useless.error, attempt, node), retry=True, lost_sources=lost)
+    except MapReduceError as error:
+        failed = failed_with(error, attempt, node)
+    except MemoryError as error:
+        let_go(error)
+        kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
+        what = "MemoryError: the task's data does not fit in memory"
+        failed = Stopped(kind, "", what, error).failed(attempt, node, advice)
+    except OSError as error:
+        text = f"cannot read or write a file of the task: {error}\n  {on(node, attempt)}"
+        failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
+    output.unlink(missing_ok=True)
+    return failed, None
+
+
+def extent_of(work: Work) -> Extent:
+    """The records that an attempt maps."""
+    if isinstance(work, MapWork):
+        size_bytes = size_bytes_of(work.split)
+        return Extent(work.first, work.last, work.patience_s, size_bytes)
+    if isinstance(work, WholeWork):
+        return Extent(patience_s=work.patience_s, size_bytes=size_bytes_of(work.split))
+    return Extent()
+
+
+Side = TypeVar("Side", bound=MapSide)
+
+
+class _Attempt:
+    def __init__(
+        self,
+        order: StartAttempt,
+        local: LocalInput,
+        output: Path,
+        tracker: Tracker,
+        functions: LoadedFunctions,
+        counted: dict[str, int],
+        gauge: Gauge,
+        small: bytearray | None,
+    ) -> None:
+        self._small = small
+        self._counted = counted
+        self._gauge = gauge
+        self._skipping = order.skipping
+        self._careful = order.careful
+        self._guard: Guard | None = None
+        self._work = order.work
+        self._local = local
+        self._output = output
+        self._tracker = tracker
+        self._functions = functions
+        self._note = tracker.note if order.careful else None
+        self._began_s = time.process_time()
+
+    def run(self) -> tuple[Outcome, Path | None]:
+        try:
+            return self._run_as_told()
+        except (Unsortable, KeyFault) as stopped:
+            whence = origins(self._work, self._local, self._functions, stopped.keys)
+            raise stopped.told_from(whence) if whence else stopped from stopped.__cause__
+
+    def _run_as_told(self) -> tuple[Outcome, Path | None]:
+        skipping = self._skipping
+        if skipping is None:
+            return self._run()
+        pickling = False
+        if not self._careful:
+            try:
+                return self._run()
+            except Stopped as stopped:
+                about_the_job = stopped.is_about_the_job and not isinstance(stopped, Unsortable)
+                if stopped.is_out_of_memory or about_the_job:
+                    raise
+                # If two keys have no order, one may be from a bad record.
+                pickling = stopped.unpicklable
+            except InputError as error:
+                if classify_own(error) is Fault.NODE:
+                    raise  # otherwise everything readable is mapped
+        try:
+            return self._run_guarded(Guard(skipping, self._counted, pickling=pickling))
+        except Stopped as stopped:
+            if pickling or not stopped.unpicklable or stopped.is_about_the_job:
+                raise
+        return self._run_guarded(Guard(skipping, self._counted, pickling=True))
+
+    def _run_guarded(self, guard: Guard) -> tuple[Outcome, Path | None]:
+        """Start over, and leave out what cannot be processed."""
+        self._counted.clear()
+        self._tracker.begins_anew()
+        self._output.unlink(missing_ok=True)  # from the failed run
+        self._guard = guard
+        made = self._run()
+        guard.doubts.check()
+        return made
+
+    def _run(self) -> tuple[Outcome, Path | None]:
+        try:
+            return self._run_work()
+        except Exception as error:
+            kind = ReduceError if isinstance(self._work, ReduceWork) else MapError
+            fault = fault_of(error, kind)
+            if fault is None:
+                raise
+            raise fault from error
+
+    def _run_work(self) -> tuple[Outcome, Path | None]:
+        work = self._work
+        if isinstance(work, MapWork):
+            return self._map(work)
+        if isinstance(work, ReduceWork):
+            return self._reduce(work)
+        if isinstance(work, WholeWork):
+            return self._whole(work)
+        if isinstance(work, SampleWork):
+            paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)
+            inputs = [*map(batches_of, work.splits, paths)]
+            return sample_bounds(inputs, self._functions, work.ranges, self._begin), None
+        assert isinstance(work, CheckWork)
+        return Checked(), None
+
+    def _begin(self, number: int, batch: Batch, at: int) -> None:
+        """Note that a record of the sample is being mapped."""
+        assert isinstance(self._work, SampleWork)
+        split = self._work.splits[number]
+        self._tracker.origin = lambda: origin_of(split, batch, at)
+
+    def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
+        ranges = RangePartitioner.loaded(work.bounds) if self._functions.sorts else None
+        with self._spiller(work.partitions, ranges) as spiller:
+            side, segments = self._mapped(work, spiller)
+            return self._written(side, segments, spiller, work.partitions)
+
+    def _written(
+        self,
+        side: MapSide,
+        segments: Iterator[tuple[int, bytes]],
+        spiller: Spiller,
+        partitions: int,
+    ) -> tuple[MapOutput, Path | None]:
+        """Write the output of a map task."""
+        sizes = [0] * partitions
+        with closing(MapOutputWriter(self._output, self._small)) as output:
+            for partition, data in segments:
+                output.write(data)
+                sizes[partition] += len(data)
+            path = output.finish()
+        spilled = spiller.runs.bytes
+        counts = self._counts(side.records, side.bytes_in, spiller.values, sum(sizes), spilled)
+        rest = self._tracker.extent.rest
+        return MapOutput("", tuple(sizes), counts, self._tally(), rest), path
+
+    @contextmanager
+    def _spiller(
+        self, partitions: int, ranges: RangePartitioner | None = None
+    ) -> Iterator[Spiller]:
+        with closing(Runs(self._output.with_name("mapped"), partitions)) as runs:
+            yield Spiller(self._gauge, runs, ranges)
+
+    def _mapped(
+        self, work: MapWork | WholeWork, spiller: Spiller
+    ) -> tuple[MapSide, Iterator[tuple[int, bytes]]]:
+        """Map the split. Returns its segments, which are made on demand."""
+        if self._guard is not None:
+            is_bad = self._guard.is_bad_file
+            batches = batches_of(work.split, self._local.split, keep_bad=True, is_bad=is_bad)
+            given = work.split, batches, self._functions, self._tracker, self._note
+            guarded = GuardedMapSide(*given, spiller, self._guard)
+            groups = guarded.run()
+            return guarded, spiller.segments(groups, plain=not groups.irregular)
+        functions, memory = remembering(self._functions)
+        if self._functions.combine is not None and not adds_up(self._functions):
+            functions = self._functions  # there is only one way, which never starts over
+        side = partial(self._side, work=work, functions=functions, spiller=spiller)
+        try:
+            return self._mapped_quickly(work, spiller, side, memory)
+        finally:
+            memory.forget()
+
+    def _mapped_quickly(
+        self,
+        work: MapWork | WholeWork,
+        spiller: Spiller,
+        side_of: Callable[..., Any],
+        memory: Remembering,
+    ) -> tuple[MapSide, Iterator[tuple[int, bytes]]]:
+        unasked = self._functions.combine is None
+        again = isinstance(work, MapWork) and work.again
+        if adds_up(self._functions) and not (unasked and again):
+            if self._is_ready_made(work):
+                ready: ReadySide = side_of(ReadySide)
+                try:
+                    table = ready.run_table(lumps_of(work.split, self._local.split))
+                    return ready, _summed(spiller.segments(table), unasked)
+                except NotReadyMade:
+                    self._start_over(spiller, memory)
+            summing: SumSide = side_of(SumSide)
+            try:
+                sums = summing.run_sums()
+                return summing, _summed(spiller.segments(sums, listed=False), unasked)
+            except NotSums:
+                self._start_over(spiller, memory)  # continue in the ordinary way
+        by_pairs = isinstance(work, MapWork) and goes_by_pairs(self._functions)
+        side: MapSide = side_of(pair_side_of(self._functions) if by_pairs else MapSide)
+        held: HeldPairs | None = None
+        with suppress(NotPlain):
+            held = side.run()
+        if held is None:
+            self._start_over(spiller, memory)
+            side = side_of(MapSide)
+            side.plain = False
+            held = side.run()
+        return side, spiller.segments(held, plain=not side.groups.irregular)
+
+    def _is_ready_made(self, work: MapWork | WholeWork) -> bool:
+        """Whether text can be added up without a call for each line."""
+        whole = not isinstance(work, MapWork) or (work.first == 0 and work.last is None)
+        return whole and self._note is None and is_ready_made(self._functions)
+
+    def _start_over(self, spiller: Spiller, memory: Remembering) -> None:
+        spiller.forget()
+        if not memory.starts_over():
+            self._counted.clear()
+            self._tracker.begins_anew()
+
+    def _side(
+        self,
+        kind: type[Side],
+        work: MapWork | WholeWork,
+        functions: LoadedFunctions,
+        spiller: Spiller,
+    ) -> Side:
+        batches = batches_of(work.split, self._local.split)
+        return kind(work.split, batches, functions, self._tracker, self._note, spiller)
+
+    def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:
+        partitions = range(work.first_partition, work.last_partition)
+        names = source_names(work)
+        sources = Sources(self._local.sources, names, partitions)
+        with self._reduce_side() as side:
+            self._tracker.partitions_left = sources.filled
+            for partition in partitions:
+                self._tracker.partitions_left -= sources.has(partition)
+                side.add(sources.segments(partition))
+            return self._finished(side, side.values_in, side.bytes_in, 0)
+
+    def _whole(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:
+        with self._spiller(work.partitions) as spiller:
+            mapped, segments = self._mapped(work, spiller)
+            if self._tracker.extent.rest is not None:  # other attempts have some of the same keys
+                return self._written(mapped, segments, spiller, work.partitions)
+            if not spiller.runs.runs:  # there are few: make all of them, and then their copies
+                spiller.runs.partitions = 1
+                made = [data for _, data in segments]
+                mapped.groups.clear()
+                segments = ((0, data) for data in made)
+            with self._reduce_side() as side:
+                for _, some in groupby(segments, itemgetter(0)):
+                    side.add(decoded_whole(data) for _, data in some)
+                spilled = spiller.runs.bytes
+                return self._finished(side, mapped.records, mapped.bytes_in, spilled)
+
+    @contextmanager
+    def _reduce_side(self) -> Iterator[ReduceSide]:
+        writer = writer_for(self._functions.reduce, self._output, digests=self._local.digests)
+        with closing(writer) as results:
+            given = self._functions, self._tracker, self._note, results, self._gauge
+            folder = self._output.parent
+            if self._guard is not None:
+                yield GuardedReduceSide(*given, folder, self._guard)
+            elif reduces_by_adding(unformatted(self._functions.reduce)):
+                yield SumReduceSide(*given, folder)
+            elif adds_totals(self._functions):
+                yield TotalsReduceSide(*given, folder)
+            else:
+                yield PairReduceSide(*given, folder)
+
+    def _finished(
+        self, side: ReduceSide, records_in: int, bytes_in: int, spilled_bytes: int
+    ) -> tuple[ReduceOutput, Path | None]:
+        side.end()
+        part = side.results.finish()
+        spilled_bytes += side.spilled_bytes
+        out = part.records, side.results.bytes
+        counts = self._counts(records_in, bytes_in, *out, spilled_bytes)
+        return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
+
+    def _tally(self) -> Tally:
+        counters = tuple(sorted(self._counted.items()))
+        return Tally(counters) if self._guard is None else self._guard.tally(counters)
+
+    def _counts(
+        self, records_in: int, bytes_in: int, records_out: int, bytes_out: int, spilled_bytes: int
+    ) -> Counts:
+        return Counts(
+            records_in,
+            bytes_in,
+            records_out,
+            bytes_out,
+            user_s=time.process_time() - self._began_s,
+            spilled_bytes=spilled_bytes,
+        )
+
+
+def _summed(segments: Iterator[tuple[int, bytes]], unasked: bool) -> Iterator[tuple[int, bytes]]:
+    """Segments of sums, which say so if no combiner has asked for these."""
+    return ((at, as_sums(data)) for at, data in segments) if unasked else segments
+
+
+@contextmanager
+def _seldom_collecting() -> Iterator[None]:
+    """Collect garbage less often, and only among the attempt's own objects.
+
+    It is not switched off, since reference cycles of user code could fill the memory. The setting
+    is for the whole process, so it is not changed if attempts run in threads.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = gc.get_threshold()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+        gc.unfreeze()
+
+
+# ----------------------------------------------------------------------
+# Which records gave the keys that cannot be compared, found out after the error.
+
+
+def origins(work: Work, local: LocalInput, functions: LoadedFunctions, keys: Sequence[Any]) -> str:
+    """Say which record or map output gave each key, or return "" if that cannot be found.
+
+    This maps the split again, up to these records.
+    """
+    found: dict[int, str] = {}
+    try:
+        for key, name in _named(work, local, functions):
+            for number, wanted in enumerate(keys):
+                if number not in found and _is(key, wanted):
+                    found[number] = f"{shown(wanted)} is from {name}"
+            if len(found) == len(keys):
+                break
+    except Exception:  # noqa: BLE001  report the original error instead
+        return ""
+    return " and ".join(found[number] for number in sorted(found))
+
+
+def _is(key: Any, wanted: Any) -> bool:
+    """Whether this is the same key, or a copy. Compares the pickled keys if ``==`` raises."""
+    if type(key) is not type(wanted):
+        return False
+    try:
+        return bool(key == wanted)
+    except Exception:  # noqa: BLE001  this is the error to explain
+        return dumps(key) == dumps(wanted)
+
+
+def _named(work: Work, local: LocalInput, functions: LoadedFunctions) -> Iterator[tuple[Any, str]]:
+    if isinstance(work, MapWork | WholeWork):
+        for batch in batches_of(work.split, local.split):
+            for at, value in enumerate(batch.values):
+                for key, _ in functions.map(batch.keys[at], value):
+                    yield key, f"{name_of(work.split, batch, at)} ({shown(value)})"
+    elif isinstance(work, ReduceWork):
+        names = source_names(work)
+        partitions = range(work.first_partition, work.last_partition)
+        sources = Sources(local.sources, names, partitions)
+        for partition in partitions:
+            for _, segment, name in sources.segments(partition):
+                for key in segment.keys:
+                    yield key, name
+
+
+def source_names(work: ReduceWork) -> list[str]:
+    """Names of the work's sources, for messages."""
+    return [f"map output {source.name} of node {source.node}" for source in work.sources]

@@ -1,0 +1,361 @@
+"""Reads a split as batches of records, and tracks which of them an attempt maps."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from operator import length_hint
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from map_reduce.counters import Origin
+from map_reduce.errors import InputError, InputUnreadableError
+from map_reduce.execution.failures import shown
+from map_reduce.execution.shuffle.serialization import load
+from map_reduce.messages.work import (
+    BlockItems,
+    BlockText,
+    FileText,
+    FileTexts,
+    InlineItems,
+    PartItems,
+    Split,
+    TextFormat,
+    UnreadFiles,
+)
+from map_reduce.readers import split_reader
+from map_reduce.readers.frames import RowsWithBadRecords
+from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.split_reader import files_of, lines_before, texts_of
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import compiled, count_line_ends, lines_of
+
+
+class Batch(NamedTuple):
+    """Records: ``keys[i]`` and ``values[i]`` are what map is called with."""
+
+    positions: Sequence[int]
+    """Numbers by which records are found again in the split: their keys, if those are numbers."""
+
+    keys: Sequence[Any]  # a range, if they are line numbers or indexes
+    values: Sequence[Any]
+    bytes_in: int
+    """How many bytes of the split were read up to the end of this batch."""
+
+    path: str = ""
+    """The file of the records, if they are from one."""
+
+    number: int | None = None
+    """The number of a single record in the file or input. For others, keys or positions show it."""
+
+    unit: str = "line"
+    """What the numbers in a file count; "" if the record is the whole file."""
+
+
+class Unread(NamedTuple):
+    """Replaces a file that cannot be read, or the rest of it."""
+
+    reason: str
+
+
+IsBad = Callable[[str, InputError], bool]
+"""Whether a file that cannot be read counts as a bad record. Can raise the error instead."""
+
+
+def batches_of(
+    split: Split,
+    block: Path | None,
+    *,
+    keep_bad: bool = False,
+    is_bad: IsBad = lambda path, error: True,
+) -> Iterator[Batch]:
+    """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
+
+    ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
+    as one :class:`Unread`, if ``is_bad`` agrees.
+
+    Raises:
+        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
+            names; each message names the file.
+    """
+    if isinstance(split, FileTexts):
+        return _of_files(files_of(split), 0, keep_bad, is_bad)
+    if isinstance(split, FileText):
+        return _of_files((split,), split.first_line, keep_bad, is_bad)
+    if isinstance(split, BlockText):
+        return _of_block(split, _given(block), keep_bad)
+    if isinstance(split, UnreadFiles):
+        return _unread(split, keep_bad)
+    if isinstance(split, PartItems):
+        return _parts(io.BytesIO(split.inline) if split.ref is None else open(_given(block), "rb"))
+    data = split.data if isinstance(split, InlineItems) else _given(block).read_bytes()
+    return _items(split, data, keep_bad)
+
+
+class Lump(NamedTuple):
+    """Some complete lines of plain text, as they are in a file."""
+
+    data: bytes
+    bytes_in: int
+    """See Batch."""
+
+    place: str
+    """The file's path, and where in it the numbers of lines begin if that is not its beginning."""
+
+    first_line: int
+    lines: int
+
+
+def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
+    """Yield the text of :func:`batches_of` without dividing it into lines. None means that the rest
+    is not plain text.
+
+    Raises as that function does, except for bytes that are not UTF-8.
+    """
+    if isinstance(split, BlockText):
+        with open(_given(block), "rb", buffering=0) as file:
+            lines = Lines(split.path, split.format, split.start)
+            yield from _lumps(lines, _pieces(file), split.path, split.first_line, 0)
+        return
+    if not isinstance(split, FileText | FileTexts):
+        yield None
+        return
+    bytes_before = 0
+    for part in files_of(split):
+        for text in texts_of(part):
+            place = _place(part, text.path)
+            yield from _lumps(text.lines(), text.pieces, place, text.first_line, bytes_before)
+        bytes_before += part.end - part.start
+
+
+def _lumps(
+    lines: Lines, pieces: Iterable[PieceAt], place: str, number: int, bytes_before: int
+) -> Iterator[Lump | None]:
+    if not lines.is_plain or lines.format.rows.kind:
+        yield None
+        return
+    for data, bytes_in in lines.whole(pieces):
+        count = count_line_ends(data, 0, len(data)) + (not data.endswith(b"\n"))
+        yield Lump(data, bytes_before + bytes_in, place, number, count)
+        number += count
+
+
+def key_of(split: Split, batch: Batch, at: int) -> Any:
+    """The key of record number ``at`` of a batch of the split.
+
+    If map does not use it, it may not have got this one (:func:`lines_before`).
+    """
+    key, before = batch.keys[at], None if is_numbered(split) else lines_before(split)
+    return key if before is None else key + before
+
+
+def name_of(split: Split, batch: Batch, at: int, *, at_once: bool = False) -> str:
+    """Describe record number ``at`` of a batch of the split; ``at_once``: without reading."""
+    key, path = batch.keys[at], batch.path
+    if path:
+        if not batch.unit:
+            return path
+        if type(batch.values) is list and type(batch.values[at]) is Unread:
+            return f"{path}, from {batch.unit} {key} on" if key else path
+        if at_once or is_numbered(split) or lines_before(split) is None:
+            return f"{batch.unit} {key} of {_place(split, path)}"
+        return f"{batch.unit} {key_of(split, batch, at)} of {path}"
+    keyed = isinstance(split, PartItems) or getattr(split, "keyed", False)
+    return f"key {shown(key)}" if keyed else f"item {key}"
+
+
+def is_numbered(split: Split) -> bool:
+    """Whether the split's records have their true numbers. If not, map does not use them."""
+    return not isinstance(split, FileText) or split.is_numbered
+
+
+def _place(split: Split, path: str) -> str:
+    """Where the numbers of lines begin."""
+    if isinstance(split, FileText) and not split.is_numbered:
+        return f"{path} after byte {split.start:,}"
+    return path
+
+
+def origin_of(split: Split, batch: Batch, at: int) -> Origin:
+    """The origin of record number ``at`` of a batch of the split."""
+    if batch.number is not None:
+        return Origin(batch.path, batch.number)
+    if batch.path:
+        return Origin(batch.path, key_of(split, batch, at))
+    if isinstance(split, InlineItems | BlockItems):
+        first = split.first_index if split.keyed else 0
+        return Origin("", first + batch.positions[at])
+    return Origin("", None)
+
+
+def _given(block: Path | None) -> Path:
+    if block is None:
+        raise ValueError("the split is a block, and no file with its bytes was handed in")
+    return block
+
+
+def _items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iterator[Batch]:
+    plain = None if compiled is None else compiled.load_lists(data)
+    items = plain or load(data, "the items of the input", InputUnreadableError)
+    if type(items) is RowsWithBadRecords and not keep_bad:
+        raise items.error()
+    if split.picked:
+        for at, (key, value, path, number) in enumerate(items):
+            yield Batch(range(at, at + 1), [key], [value], len(data), path, number)
+    elif split.keyed:
+        keys, values = [key for key, _ in items], [value for _, value in items]
+        yield Batch(range(len(items)), keys, values, len(data))
+    else:
+        numbers = range(split.first_index, split.first_index + len(items))
+        yield Batch(numbers, numbers, items, len(data))
+
+
+def _parts(file: BinaryIO) -> Iterator[Batch]:
+    """Read pickled ([keys], [values]), one after another (``execution/shuffle/segments.py``)."""
+    with file:
+        end = file.seek(0, io.SEEK_END)
+        file.seek(0)
+        position = 0
+        while file.tell() < end:
+            what = "the results of the job that is the input"
+            keys, values = load(file, what, InputUnreadableError)
+            yield Batch(range(position, position + len(keys)), keys, values, file.tell())
+            position += len(keys)
+
+
+# ---------------------------------------------------------------------- text
+
+
+class LinesOnDemand(Sequence[str]):
+    """The lines of ASCII text. The first pass over them is faster than over a list, which is made
+    only for other uses. Needs the compiled part.
+
+    Raises:
+        ValueError: the text is not ASCII.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        assert compiled is not None
+        self._data = data
+        self._unused = [compiled.AsciiLines(data)]
+        self._count = length_hint(self._unused[0])
+
+    @cached_property
+    def _listed(self) -> list[str]:
+        return lines_of(self._data)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[str]:
+        return self._unused.pop() if self._unused else iter(self._listed)
+
+    def __getitem__(self, at: Any) -> Any:
+        return self._listed[at]
+
+
+def _on_demand(data: bytes) -> LinesOnDemand | None:
+    try:
+        return LinesOnDemand(data)
+    except ValueError:
+        return None
+
+
+def _records(
+    lines: Lines, pieces: Iterable[PieceAt], number: int
+) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
+    """Do what :meth:`RecordKind.read` does."""
+    if compiled is None or not lines.is_plain or lines.format.rows.kind:
+        yield from kind_of(lines.format).read(lines, pieces, number)
+        return
+    for data, bytes_in in lines.whole(pieces):
+        some: Sequence[Any]
+        if (on_demand := _on_demand(data)) is None:
+            some = lines.decoded(data)
+        else:
+            some = on_demand
+            lines.pass_over(data)
+        yield range(number, number + len(some)), some, bytes_in
+        number += len(some)
+
+
+def _of_files(
+    splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: IsBad
+) -> Iterator[Batch]:
+    """Read several texts in turn. Record numbers start again in each, but positions continue."""
+    bytes_before = 0
+    for split in splits:
+        texts = texts_of(split)
+        path, next_line, begun = split.path, split.first_line, False
+        while True:
+            try:
+                text = next(texts, None)
+                if text is None:
+                    break
+                path, next_line, begun = text.path, text.first_line, True
+                lines = text.lines(keep_bad=keep_bad)
+                for numbers, records, bytes_in in _records(lines, text.pieces, text.first_line):
+                    positions = range(position, position + len(records))
+                    read = bytes_before + bytes_in
+                    yield _batch(positions, numbers, records, read, path, split.format)
+                    next_line, position = numbers[-1] + 1, positions.stop
+            except InputError as error:
+                if not keep_bad or _misleads(split):
+                    raise
+                if not is_bad(path, error):
+                    break  # the attempt will fail, and another one will try the file
+                if split.text_start and not begun:
+                    break  # it is in an earlier part, which reports it
+                positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
+                read = bytes_before + split.end - split.start
+                unit = kind_of(split.format).unit or "line"
+                yield Batch(positions, numbers, [Unread(str(error))], read, path, unit=unit)
+                position += 1
+                if path == split.path:
+                    break
+            if path != split.path:  # it was a file in an archive, which can have more
+                path, next_line = split.path, 0
+        bytes_before += split.end - split.start
+
+
+def _batch(
+    positions: range,
+    numbers: Sequence[int],
+    records: Sequence[Any],
+    bytes_in: int,
+    path: str,
+    format: TextFormat,
+) -> Batch:
+    unit = kind_of(format).unit
+    if unit:
+        return Batch(positions, numbers, records, bytes_in, path, unit=unit)
+    return Batch(positions, [path], records, bytes_in, path, 0, unit)
+
+
+def _misleads(split: FileText) -> bool:
+    """Whether the next part's first row cannot be found if this part cannot be read."""
+    return split.format.rows.kind == "csv" and split.end < split.file_size
+
+
+def _of_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
+    position = split.first_line
+    lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
+    with open(block, "rb", buffering=0) as file:
+        for numbers, records, bytes_in in _records(lines, _pieces(file), position):
+            positions = range(position, position + len(records))
+            yield _batch(positions, numbers, records, bytes_in, split.path, split.format)
+            position = positions.stop
+
+
+def _pieces(file: io.FileIO) -> Iterator[PieceAt]:
+    while data := file.read(split_reader.PIECE_BYTES):
+        yield data, file.tell()
+
+
+def _unread(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
+    for number, file in enumerate(split.files):
+        if not keep_bad:
+            raise InputUnreadableError(file.error)
+        yield Batch(range(number, number + 1), range(1), [Unread(file.error)], 0, file.path)

@@ -1,0 +1,81 @@
+"""Collects the records of one attempt whose errors need confirmation by other attempts.
+
+If a record raises an OSError, for example, the cause can be the record, the process or the node.
+The attempt continues without it, so that one pass finds all such records, and then fails with their
+identifiers. The master decides which of them later attempts can leave out (``jobs/evidence.py``).
+"""
+
+from __future__ import annotations
+
+from map_reduce.errors import MapReduceError
+from map_reduce.execution.failures import Stopped, failure_of
+from map_reduce.execution.faults import Fault
+from map_reduce.messages.work import DOUBTFUL_MAX, AttemptId, Failed, Rest, Skipping
+
+
+class UnconfirmedRecords(Exception):
+    """The attempt's output lacks records that are not known to be bad.
+
+    Attributes:
+        first: the error of the first such record.
+        doubtful: the identifiers of all doubtful records; empty if there are too many.
+        is_local: whether any of the errors can depend on the node.
+    """
+
+    def __init__(
+        self, first: Stopped | MapReduceError, doubtful: tuple[int, ...], is_local: bool
+    ) -> None:
+        super().__init__(first, doubtful, is_local)
+        self.first = first
+        self.doubtful = doubtful
+        self.is_local = is_local
+
+    def failed(self, attempt: AttemptId, node: str, rest: Rest | None) -> Failed:
+        """The attempt's outcome. ``rest``: the records that it has given back."""
+        if isinstance(self.first, Stopped):
+            failure = self.first.failure(attempt, node)
+        else:
+            failure = failure_of(self.first, attempt, node)
+        return Failed(failure, True, is_local=self.is_local, doubtful=self.doubtful, rest=rest)
+
+
+class Doubts:
+    """The doubtful records of one attempt."""
+
+    def __init__(self, skipping: Skipping) -> None:
+        self._confirmed = frozenset(skipping.confirmed)
+        self._has_other_nodes = skipping.has_other_nodes
+        self._doubtful: dict[int, None] = {}
+        self._first: Stopped | MapReduceError | None = None
+        self._is_local = False
+
+    def is_bad(
+        self, record: tuple[str, int | str], fault: Fault, error: Stopped | MapReduceError
+    ) -> bool:
+        """Whether a record that has failed counts as bad. If not, :meth:`check` will raise.
+
+        Args:
+            record: identifies the record in every attempt, on every node.
+
+        Raises:
+            Stopped, MapReduceError: ``error``, if the node is at fault.
+            UnconfirmedRecords: there are too many doubtful records.
+        """
+        if fault is Fault.NODE:
+            raise error
+        if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
+            return True
+        identifier = hash(record)  # all worker processes have the same hash seed
+        self._doubtful[identifier] = None
+        if identifier in self._confirmed:
+            return True
+        self._first = self._first or error
+        self._is_local = self._is_local or fault.is_local
+        if len(self._doubtful) > DOUBTFUL_MAX:
+            raise UnconfirmedRecords(self._first, (), is_local=True)
+        return False
+
+    def check(self) -> None:
+        """Raise UnconfirmedRecords if a record was passed over that does not count as bad."""
+        if self._first is not None:
+            raise UnconfirmedRecords(self._first, tuple(self._doubtful), self._is_local)

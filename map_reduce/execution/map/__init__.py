@@ -1,0 +1,1 @@
+"""Calls the user's map function and collects its pairs."""

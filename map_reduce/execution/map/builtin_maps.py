@@ -1,0 +1,189 @@
+"""Runs ready-made maps on whole chunks of text, without a call for each line."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from itertools import repeat
+from typing import Any
+
+from map_reduce import maps
+from map_reduce.execution.batches import Lump
+from map_reduce.execution.functions import LoadedFunctions, Ones
+from map_reduce.execution.map.collectors import SumSide
+from map_reduce.execution.map.mapper import (
+    PAIRS_AT_FIRST,
+    PAIRS_PER_SWEEP,
+)
+from map_reduce.execution.map.replay_buffer import users_own
+from map_reduce.execution.progress import Stretch
+from map_reduce.execution.shuffle.tables import (
+    SumTable,
+)
+from map_reduce.messages.work import HEAVY_S
+from map_reduce.util.native import compiled, lines_of
+
+# ------------------------------------------------------------------ ready-made maps
+
+
+RARE = 16
+"""A text is rare if at most one in this many lines has it."""
+
+FIELD_MAX = 1 << 30
+"""Fields with higher numbers, which no line has, are left to the ordinary way."""
+
+HEAVY_AFTER_S = 1.0
+"""Lines are called slow only after they have taken this long together."""
+
+
+class NotReadyMade(Exception):
+    """The split must be mapped in the ordinary way."""
+
+
+class ReadySide(SumSide):
+    """A SumSide that gets text as bytes."""
+
+    def run_table(self, lumps: Iterator[Lump | None]) -> SumTable:
+        """Map everything and add up.
+
+        Raises:
+            NotReadyMade: a part of the text needs care.
+            InputError: the split cannot be read.
+            OSError: data that does not fit in memory cannot be written to disk.
+        """
+        self._table = table = SumTable(counts=isinstance(self._functions.map, Ones))
+        function = own_map(self._functions)
+        matching = Matching(function.pattern) if type(function) is maps.Matches else None
+        add = adder(function, table) if matching is None else None
+        pace = self._spiller.pace(PAIRS_AT_FIRST, PAIRS_PER_SWEEP)
+        for lump in lumps:
+            if lump is None:
+                raise NotReadyMade
+            if matching is not None:
+                self._add_matching(matching, lump, table)
+            elif add is not None and not add(lump.data):
+                raise NotReadyMade
+            self._enter(lump, [])
+            self.records += lump.lines
+            self.bytes_in = lump.bytes_in
+            if pace.look(lump.lines):
+                self._spill()
+        return table
+
+    def _add_matching(self, matching: Matching, lump: Lump, table: SumTable) -> None:
+        try:
+            lines = matching.lines(lump.data, lump.lines)
+        except UnicodeDecodeError as error:
+            raise NotReadyMade from error
+        began_s = time.monotonic()
+        found = filter(matching.search, self._enter(lump, lines))
+        added = table.add_from(zip(found, repeat(1), strict=False))
+        heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
+        if not isinstance(added, int) or time.monotonic() - began_s > heavy_s:
+            raise NotReadyMade  # in the ordinary way, slow records can be given to others
+
+    def _enter(self, lump: Lump, lines: list[str]) -> Iterator[str]:
+        """Yield these lines of a lump one by one, so that other threads can see the progress."""
+
+        def name(at: int) -> str:
+            last = lump.first_line + lump.lines - 1
+            return f"lines {lump.first_line} to {last} of {lump.place}"
+
+        rest = iter(lines)
+        stretch = self.records, lump.lines, rest, name, self.bytes_in, lump.bytes_in
+        self._tracker.enter(Stretch(*stretch))
+        return rest
+
+
+def own_map(functions: LoadedFunctions) -> Any:
+    """The map function as the user passed it."""
+    function = functions.map
+    return users_own(function.map if isinstance(function, Ones) else function)
+
+
+def is_ready_made(functions: LoadedFunctions) -> bool:
+    """Whether there is a faster way for this map function. Only for jobs that do not sort."""
+    function = own_map(functions)
+    if compiled is None or functions.sorts:
+        return False
+    if type(function) is maps.Fields:
+        counts = function.value is None or function.is_number
+        numbers = all(type(field) is int and 0 < field <= FIELD_MAX for field in function.all)
+        return function.is_one and counts and numbers
+    known = maps.words, maps.lower_words, maps.lines
+    return type(function) is maps.Matches or any(function is each for each in known)
+
+
+def adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
+    """A function that adds what a map function finds in lines to the table; False: it cannot."""
+    assert compiled is not None
+    add_words, add_fields, held = compiled.add_words, compiled.add_fields, table.table
+    if function is maps.words:
+        return lambda data: add_words(held, data, False)
+    if function is maps.lower_words:
+        return lambda data: add_words(held, data.lower(), True)
+    if function is maps.lines:
+        return lambda data: add_fields(held, data, 0, None, 0)
+    [field], separator, number = function.fields, function.separator, function.value or 0
+    return lambda data: add_fields(held, data, field, separator, number)
+
+
+class Matching:
+    """Finds the lines in which a pattern can match."""
+
+    def __init__(self, pattern: re.Pattern[str]) -> None:
+        self.search = pattern.search
+        self._literal = literal_of(pattern)
+
+    def lines(self, data: bytes, count: int) -> list[str]:
+        """Those of ``count`` lines that have the pattern's literal part, if they are few; otherwise
+        all.
+
+        Raises:
+            UnicodeDecodeError: the text is not UTF-8.
+        """
+        literal = self._literal
+        if not literal:
+            return lines_of(data)
+        if not data.isascii():
+            data.decode()
+        found: list[str] = []
+        left = count // RARE + 1
+        assert compiled is not None
+        find = compiled.find
+        at = find(data, literal, 0)
+        while at >= 0:
+            if not left:
+                self._literal = b""
+                return lines_of(data)
+            left -= 1
+            end = data.find(b"\n", at) + 1 or len(data)
+            found += lines_of(data[data.rfind(b"\n", 0, at) + 1 : end])
+            at = find(data, literal, end)
+        return found
+
+
+def literal_of(pattern: re.Pattern[str]) -> bytes:
+    """The longest text that every match of the pattern contains; b"" if none is known."""
+    if pattern.flags & re.IGNORECASE:
+        return b""
+    parser: Any = import_module("re._parser" if sys.version_info >= (3, 11) else "sre_parse")
+    texts = [""]
+
+    def walk(parsed: Any) -> None:
+        for kind, what in parsed:
+            if kind is parser.LITERAL:
+                texts[-1] += chr(what)
+            elif kind is parser.SUBPATTERN and not what[1]:
+                walk(what[3])
+            else:
+                texts.append("")
+
+    walk(parser.parse(pattern.pattern, pattern.flags & re.VERBOSE))
+    try:
+        return max(texts, key=len).encode()
+    except UnicodeEncodeError:  # half a character
+        return b""

@@ -1,0 +1,138 @@
+"""Keeps values that map can still change out of a combiner and out of a spill.
+
+A value is *unfinished* while user code holds a reference to it (``execution/shuffle/references.py``). It stays in
+memory as an object. So do the later values of its key, since a key's values have to stay in order.
+
+Some values are unfinished for ever, such as the rows of a lookup table that map returns again and
+again. If keeping them would defeat the spill, they are spilled too, and a :class:`ChangeDetector`
+fails the task if one of them changes afterwards.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left
+from collections.abc import Iterable
+from itertools import chain
+from typing import Any
+
+from map_reduce.errors import BadPairError
+from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.shuffle.keys import Groups, form_of
+from map_reduce.execution.shuffle.pairs import Pairs
+from map_reduce.execution.shuffle.references import (
+    can_change,
+    externally_referenced,
+    objects_in_use,
+    positions_with,
+)
+from map_reduce.execution.shuffle.serialization import dumps_unread
+from map_reduce.tuples import NamedTuple
+
+PAIRS_PER_OBJECT_MAX = 4
+"""Keeping this many pairs for each object that user code holds adds little to its own memory."""
+
+
+class Unfinished(NamedTuple):
+    """Pairs that were taken out of a task's pairs, because map can still change them.
+
+    Attributes:
+        can_stay: whether a spill frees enough memory without them.
+    """
+
+    pairs: Pairs
+    can_stay: bool
+
+
+def take_from_groups(groups: Groups) -> Unfinished:
+    """Remove the values of each key from its first unfinished one on."""
+    taken = Pairs()
+    values = list(chain.from_iterable(groups.values()))
+    if not can_change(values):
+        return Unfinished(taken, True)
+    total = len(values)
+    del values  # its references would count as those of user code
+    in_use = objects_in_use(chain.from_iterable(groups.values()))
+    if not in_use:
+        return Unfinished(taken, True)
+    positions = positions_with(in_use, list(chain.from_iterable(groups.values())))
+    emptied = []
+    end = 0
+    for key, values in groups.items():
+        start, end = end, end + len(values)
+        at = bisect_left(positions, start)
+        if at < len(positions) and positions[at] < end:
+            cut = positions[at] - start
+            taken.keys += [key] * (len(values) - cut)
+            taken.values += values[cut:]
+            del values[cut:]
+            if not values:
+                emptied.append(key)
+    for key in emptied:
+        del groups[key]
+        groups.irregular.pop(form_of(key), None)
+    return Unfinished(taken, _can_stay(len(taken), total, len(in_use)))
+
+
+def take_from_pairs(pairs: Pairs) -> Unfinished:
+    """Remove the pairs with unfinished values, and the later pairs with their keys."""
+    taken, total = Pairs(), len(pairs)
+    in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
+    positions = positions_with(in_use, pairs.values)
+    if positions:
+        first, unfinished = positions[0], set(positions)
+        rest = zip(range(first, total), pairs.keys[first:], pairs.values[first:], strict=True)
+        del pairs.keys[first:], pairs.values[first:]
+        keys_taken = set()
+        for position, key, value in rest:
+            if position in unfinished:
+                keys_taken.add(key)
+            target = taken if key in keys_taken else pairs
+            target.keys.append(key)
+            target.values.append(value)
+    return Unfinished(taken, _can_stay(len(taken), total, len(in_use)))
+
+
+def _can_stay(pairs: int, total: int, objects: int) -> bool:
+    return pairs <= max(total // 2, PAIRS_PER_OBJECT_MAX * objects)
+
+
+class ChangeDetector:
+    """Finds out whether user code changes objects of which a copy is on disk."""
+
+    def __init__(self) -> None:
+        self._objects: list[Any] = []
+        self._checksums: list[int | None] = []
+
+    def watch(self, values: Iterable[Any]) -> None:
+        """Watch those objects in the values that user code holds, and forget released ones.
+
+        Raises:
+            Stopped: see :meth:`check`.
+        """
+        self.check()
+        self._objects = externally_referenced(chain(self._objects, values))
+        self._checksums = list(map(_checksum, self._objects))
+
+    def check(self) -> None:
+        """Raise Stopped if a watched object has changed."""
+        for watched, checksum in zip(self._objects, self._checksums, strict=True):
+            if _checksum(watched) != checksum:
+                raise Stopped(
+                    BadPairError,
+                    f"from map, the {type(watched).__name__} {shown(watched)}",
+                    "map changed this object after it had given it as a value, or as a part of "
+                    "one. The task's pairs did not fit in memory, so a copy without the change "
+                    "was already on disk. Give the value when it is complete, give a copy of it, "
+                    "or allow the job more memory",
+                )
+
+
+def _checksum(value: Any) -> int | None:
+    """Return the checksum of the value's pickle, or None if it has no pickle."""
+    try:
+        return zlib.crc32(dumps_unread(value))
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  such as a connection, which its owner does not pickle
+        return None

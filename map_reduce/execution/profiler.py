@@ -1,0 +1,94 @@
+"""Measures the time that is spent in user code, by sampling."""
+
+from __future__ import annotations
+
+import os
+from types import FrameType
+
+from map_reduce.messages.work import STACKS_MAX
+from map_reduce.util.environment import PACKAGE_FOLDER
+
+LOOK_INTERVAL_S = 0.05
+_MACHINERY = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
+_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
+_INSTALLED = tuple(os.path.join(_LIBRARY, f"{who}-packages", "") for who in ("site", "dist"))
+
+
+def users_frames(frame: FrameType | None) -> list[FrameType]:
+    """The frames from a thread's innermost one to the user's function that this library calls.
+    Empty if the thread is not in user code."""
+    frames = []
+    while frame is not None and not frame.f_code.co_filename.startswith(_MACHINERY):
+        frames.append(frame)
+        frame = frame.f_back
+    if not frames or frame is None:
+        return []
+    path = frames[-1].f_code.co_filename
+    library = path.startswith((_LIBRARY, "<frozen ")) and not path.startswith(_INSTALLED)
+    return [] if library else frames
+
+
+class Watch:
+    """The time in user code of one attempt. One thread looks, and others can read at any time.
+
+    Args:
+        began_s: the current time of any clock that never runs backwards.
+        profile: adds up the time of each function, if given.
+    """
+
+    def __init__(self, began_s: float, profile: Profile | None = None) -> None:
+        self.profile = profile
+        self.watched_s = 0.0
+        self.in_user_code_s = 0.0
+        self._looked_s = began_s
+
+    def look(self, frame: FrameType | None, now_s: float) -> None:
+        """Add the time since the last look. ``frame``: the watched thread's innermost one."""
+        passed_s = now_s - self._looked_s
+        self._looked_s = now_s
+        self.watched_s += passed_s
+        if frames := users_frames(frame):
+            self.in_user_code_s += passed_s
+            if self.profile is not None:
+                self.profile.add(frames, passed_s)
+
+
+# ----------------------------------------------------------------------
+# The time in each of the user's functions.
+#
+# The watcher looks at the main thread a hundred times a second, and adds the time since its last
+# look to the functions that run then, callers before callees. This does not slow down the attempt's
+# loops.
+
+
+PROFILE_INTERVAL_S = 0.01
+DEPTH_MAX = 50
+NAME_CHARACTERS_MAX = 100
+
+
+class Profile:
+    """The profile of one attempt."""
+
+    def __init__(self) -> None:
+        self._seconds: dict[str, float] = {}
+
+    def add(self, frames: list[FrameType], passed_s: float) -> None:
+        """Add time to these frames, the innermost first."""
+        stack = ";".join(_named(frame) for frame in reversed(frames[:DEPTH_MAX]))
+        self._seconds[stack] = self._seconds.get(stack, 0.0) + passed_s
+
+    def begin(self) -> None:
+        """Drop the time so far, in which the functions' modules were imported."""
+        self._seconds = {}
+
+    def told(self) -> tuple[tuple[str, float], ...]:
+        """The stacks with the most time."""
+        stacks = sorted([*self._seconds.items()], key=lambda item: -item[1])
+        return tuple(stacks[:STACKS_MAX])
+
+
+def _named(frame: FrameType) -> str:
+    code = frame.f_code
+    name = f"{code.co_name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
+    text = name[:NAME_CHARACTERS_MAX].replace(";", ",")
+    return text.encode("utf-8", "backslashreplace").decode()

@@ -1,0 +1,130 @@
+"""Tracks how far an attempt is, for other threads of its process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from operator import length_hint
+
+from map_reduce.counters import Tell
+from map_reduce.execution.work_stealing import LOOK_AFTER_S, Extent
+from map_reduce.messages.work import Rest
+from map_reduce.tuples import NamedTuple
+
+# ----------------------------------------------------------------------
+# The progress of an attempt, measured at no cost to its inner loops.
+#
+# User functions are called by C code (``map(function, keys, values)``) that takes the records from
+# a list iterator. Python's iterators know how many items are left (``__length_hint__``). So any
+# thread can find out at any time which record is being processed, and the loop itself does not
+# count.
+
+
+SHARED_S_MIN = 0.2
+"""Keys that take less time together are not worth several tasks."""
+
+LOST_SHARE = 2
+"""Keys must take so many times longer than the attempt has lasted."""
+
+
+class Stretch(NamedTuple):
+    """A run of records that is being processed."""
+
+    before: int
+    """How many records were done before this stretch."""
+
+    length: int
+    rest: object
+    """The records that have not been taken yet, such as a list iterator, which knows its length."""
+
+    name: Callable[[int], str]
+    """Describes a record by its position, counted from 0."""
+
+    bytes_before: int
+    """Input bytes read before this stretch."""
+
+    bytes_in: int
+    """Input bytes read so far, including this stretch."""
+
+    since_s: float | None = None
+    """Since when its keys are reduced; None if it is mapped."""
+
+    def position(self) -> int:
+        """The position of the last record taken, counted from 0; -1 if there is none."""
+        return self.length - length_hint(self.rest) - 1
+
+
+_NOTHING = Stretch(0, 0, iter([]), lambda position: "", 0, 0)
+
+TakeNote = Callable[[str, int, str, str], None]
+"""``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""
+
+
+def nowhere() -> None:
+    """The origin if no record is being mapped."""
+
+
+class Tracker:
+    """An attempt's state, which a watcher thread can read at any time.
+
+    Attributes:
+        note: in a careful attempt, called before each record is mapped and each key reduced.
+        extent: the records to map; the watcher can give some back.
+        origin: the origin of the record that is being mapped, or None.
+        begins_anew: called before the attempt repeats calls of the user's functions.
+        partitions_left: how many partitions with keys follow the one that is being reduced.
+    """
+
+    extent = Extent()  # for attempts that map nothing
+
+    def __init__(self, note: TakeNote | None = None) -> None:
+        self.note = note
+        self.origin: Tell = nowhere
+        self.begins_anew: Callable[[], None] = nowhere
+        self.partitions_left = 0
+        self._stretch = _NOTHING
+        self._began_s = time.monotonic()
+        self._has_shared = False
+
+    def enter(self, stretch: Stretch) -> None:
+        """Start a new stretch."""
+        self._stretch = stretch
+
+    def share(self, now_s: float) -> Rest | None:
+        """Say once that keys are so slow that the reduce should start over with several tasks.
+
+        It must take far longer than the time that this would lose.
+        """
+        stretch = self._stretch
+        if stretch.since_s is None or self._has_shared:
+            return None
+        begun, spent_s = stretch.position() + 1, now_s - stretch.since_s
+        if not begun or spent_s < LOOK_AFTER_S:
+            return None
+        left_s = spent_s / begun * (stretch.length - begun + self.partitions_left)
+        if left_s < max(SHARED_S_MIN, LOST_SHARE * (now_s - self._began_s)):
+            return None
+        self._has_shared = True
+        return Rest(0, 0, 0, spent_s / begun, 0.0)
+
+    @property
+    def records(self) -> int:
+        """How many records, or keys of a reduce, have been started."""
+        stretch = self._stretch
+        return stretch.before + stretch.position() + 1
+
+    @property
+    def bytes_in(self) -> int:
+        """About how many input bytes were started. Records of a stretch count as equally long."""
+        stretch = self._stretch
+        if not stretch.length:
+            return stretch.bytes_in
+        share = (stretch.position() + 1) / stretch.length
+        return stretch.bytes_before + int(share * (stretch.bytes_in - stretch.bytes_before))
+
+    @property
+    def current(self) -> str:
+        """The current place, for users: "line 17 of /data/a.txt", "item 3", "key 'x'", or ""."""
+        stretch = self._stretch
+        position = stretch.position()
+        return stretch.name(position) if position >= 0 else ""

@@ -1,0 +1,1 @@
+"""Groups the outputs of map tasks and calls the user's reduce function."""

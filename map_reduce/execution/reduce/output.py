@@ -1,0 +1,294 @@
+"""Writes the results of a reduce task."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from map_reduce.errors import (
+    MapReduceError,
+    ReduceError,
+)
+from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.functions import Form, Formatted, Packing
+from map_reduce.execution.shuffle.serialization import (
+    PIECE_BYTES,
+    at_a_time,
+    dump_lists,
+    load,
+    pickles,
+    read_iterator,
+)
+from map_reduce.messages.identifiers import UNCHECKED, new_digest
+from map_reduce.messages.work import BlockRef, OutputPart
+from map_reduce.util.native import compiled
+from map_reduce.writers.text import line_of, packer
+from map_reduce.writers.values import encoded as bytes_of_lines
+
+# ----------------------------------------------------------------------
+# Writes the results of a reduce task, in parts of limited size.
+#
+#     ┌ part ─────────────────────┐┌ part ─────────────────────┐┌ …
+#     │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
+#     └───────────────────────────┘└───────────────────────────┘└ …
+#
+# A pickle marks its own end, so the parts simply follow one another, and a reader
+# (``client/handle.py``) holds one at a time. Few results form one part, which is sent in the
+# outcome itself. More go to a file as they are made.
+
+
+INLINE_BYTES_MAX = 64 << 10
+"""Results up to this size are sent in the outcome itself."""
+
+PART_RECORDS_MAX = 1 << 16
+
+
+class ResultWriter:
+    """Collects results, and writes them when there are many.
+
+    Attributes:
+        keys, values: results not written yet, to which callers append.
+        records: how many results were written.
+
+    Args:
+        path: the file for results of more than ``INLINE_BYTES_MAX``.
+        digests: whether to compute that file's digest.
+    """
+
+    nothing = dump_lists([], [])
+    """The bytes if there are no results."""
+
+    def __init__(self, path: Path, *, digests: bool = True) -> None:
+        self.keys: list[Any] = []
+        self.values: list[Any] = []
+        self.records = 0
+        self.bytes = 0
+        self._path = path
+        self._inline = b""
+        self._file: BinaryIO | None = None
+        self._digest = new_digest() if digests else None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all results are written."""
+        return not self.keys
+
+    def settle(self) -> None:
+        """Write the results if there are enough for a part. Raises as :meth:`flush`."""
+        if len(self.keys) >= PART_RECORDS_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write all results that are held.
+
+        Raises:
+            Stopped: a result does not pickle; the error names its key and type.
+        """
+        keys, values = self.keys, self.values
+        first = 0
+        while first < len(keys):
+            last = first + at_a_time(values, first, PART_RECORDS_MAX)
+            self._write(keys[first:last], values[first:last])
+            first = last
+        self.records += len(keys)
+        keys.clear()
+        values.clear()
+
+    def add_pickled(self, parts: Iterable[tuple[bytes, int]]) -> None:
+        """Write parts that are already pickled, each with its number of results, after all that is
+        held. Raises as :meth:`flush`."""
+        self.flush()
+        for data, records in parts:
+            self._put(data)
+            self.records += records
+
+    def _write(self, keys: list[Any], values: list[Any]) -> None:
+        try:
+            data = self._encoded(keys, values)
+        except MemoryError:
+            raise
+        except Exception as error:  # a user's __reduce__ can raise anything
+            raise _unpicklable(keys, values, error) from error
+        self._put(data)
+
+    def _put(self, data: bytes) -> None:
+        self.bytes += len(data)
+        if self._file is None:
+            if self.bytes <= INLINE_BYTES_MAX:
+                self._inline += data
+                return
+            self._file = open(self._path, "wb")  # noqa: SIM115  closed by close()
+            data, self._inline = self._inline + data, b""
+        self._file.write(data)
+        if self._digest is not None:
+            self._digest.update(data)
+
+    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+        return dump_lists(keys, values, apart=1)
+
+    def finish(self) -> OutputPart:
+        """Write the rest. If there is a file, the part's ref has no name: the node adds it.
+
+        Raises:
+            Stopped: as :meth:`flush`.
+            OSError: the file cannot be written.
+        """
+        self.flush()
+        if self._file is None:
+            inline = self._inline or self.nothing
+            self.bytes = len(inline)
+            return OutputPart(self.records, inline, None)
+        self._file.close()
+        digest = UNCHECKED if self._digest is None else self._digest.digest()
+        return OutputPart(self.records, b"", BlockRef("", self.bytes, digest))
+
+    def close(self) -> None:
+        """Close the file in any case. Harmless after :meth:`finish`."""
+        if self._file is not None:
+            self._file.close()
+
+
+def _unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
+    for key, value in zip(keys, values, strict=True):
+        if why := pickles(value):
+            return Stopped(
+                ReduceError,
+                f"from reduce, for key {shown(key)}: {shown(value)}",
+                f"reduce returned a {type(value).__name__}, which cannot be sent to "
+                f"another process ({why}); return plain data, such as a number, a str, "
+                "a list or a dict",
+                unpicklable=True,
+            )
+    return Stopped(ReduceError, "from reduce", original=error)
+
+
+class TextWriter(ResultWriter):
+    """A ResultWriter whose values are the text of each key in turn."""
+
+    nothing = b""
+
+    def __init__(
+        self, path: Path, form: Form, packing: Packing = "", *, digests: bool = True
+    ) -> None:
+        super().__init__(path, digests=digests)
+        self._form = form
+        self._packing = packing
+        self._packer = packer(packing) if packing else None
+        self._texts: list[bytes | bytearray] = []
+        self._keys_of_texts = 0
+
+    def add(self, keys: int, text: bytes | bytearray) -> None:
+        """Add the text of some keys. It is written after that of ``values``."""
+        self._texts.append(text)
+        self._keys_of_texts += keys
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._texts and super().is_empty
+
+    def settle(self) -> None:
+        if sum(map(len, self._texts)) >= PIECE_BYTES:
+            self.flush()
+        super().settle()
+
+    def flush(self) -> None:
+        super().flush()
+        if self._texts:
+            self._put(b"".join(self._texts))
+            self.records += self._keys_of_texts
+            self._texts.clear()
+            self._keys_of_texts = 0
+
+    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+        return bytes_of_lines(values)
+
+    def _put(self, data: bytes) -> None:
+        super()._put(data if self._packer is None else self._packer.compress(data))
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        if self._packer is not None:
+            super()._put(self._packer.flush())
+        part = super().finish()
+        return OutputPart(part.records, part.inline, part.ref, self._form, self._packing)
+
+
+class TableWriter(ResultWriter):
+    """A ResultWriter that writes the results as a Parquet file at the end, since only then the type
+    of each column is known."""
+
+    def finish(self) -> OutputPart:
+        """See ResultWriter. Also raises Stopped if the results have no common columns."""
+        from map_reduce.writers.arrow import (
+            table_of,  # late, as above
+            write_parquet,  # late, as above
+        )
+
+        made = super().finish()
+
+        def tables() -> Iterator[Any]:
+            with io.BytesIO(made.inline) if made.ref is None else open(self._path, "rb") as file:
+                while file.tell() < size:
+                    yield table_of(*load(file, "the results"))
+
+        size = self.bytes
+        path = self._path.with_name(f"{self._path.name}.parquet")
+        try:
+            write_parquet(path, tables)
+        except MapReduceError as error:
+            raise Stopped(ReduceError, "from reduce", original=error) from error
+        self.bytes = path.stat().st_size
+        path.replace(self._path)
+        if self.bytes <= INLINE_BYTES_MAX:
+            data = self._path.read_bytes()
+            self._path.unlink()
+            return OutputPart(made.records, data, None, "parquet")
+        digest = new_digest()
+        with open(self._path, "rb") as file:
+            while data := file.read(PIECE_BYTES):
+                digest.update(data)
+        ref = BlockRef("", self.bytes, digest.digest())
+        return OutputPart(made.records, b"", ref, "parquet")
+
+
+def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
+    """The writer for the results of this reduce function."""
+    if isinstance(reduce, Formatted) and reduce.form == "parquet":
+        return TableWriter(path, digests=False)  # it computes that of the finished file
+    if isinstance(reduce, Formatted):
+        return TextWriter(path, reduce.form, reduce.packing, digests=digests)
+    return ResultWriter(path, digests=digests)
+
+
+# ----------------------------------------------------------------------
+# Results as lines, written by compiled code.
+#
+# The format "lines" is for many results, so there are few steps for each key: reduce is called, and
+# compiled code checks its lines and adds them to the text. ``writers/text.py`` does the same for one key
+# and explains errors. Tests compare both.
+
+
+def write_lines(
+    reduce: Callable[[Any, Any], Any],
+    taken: Iterator[Any],
+    lists: list[Any],
+    results: TextWriter,
+) -> None:
+    """Reduce all keys. Needs the compiled part.
+
+    Args:
+        taken: yields the keys in turn, one before each call of ``reduce``.
+        lists: the values of each key.
+
+    Raises:
+        Exception: whatever reduce or the format raises for the last key taken.
+    """
+    assert compiled is not None
+    line, made, add_lines = line_of("lines"), bytearray(), compiled.add_lines
+    for key, values in zip(taken, lists, strict=True):
+        result = reduce(key, values)
+        if not add_lines(made, result):  # it is not plain, or does not fit
+            made += bytes_of_lines([line(key, read_iterator(result))])
+    results.add(len(lists), made)

@@ -1,0 +1,1 @@
+"""Holds the pairs on their way from map to reduce."""

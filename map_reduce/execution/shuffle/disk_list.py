@@ -1,0 +1,620 @@
+"""Keeps the values of one key on disk, for reduce, if they do not fit in memory.
+
+    append, extend ──▶ StoredValues ──▶ pieces in a file: [v v v …][v v v …][v v …]
+                            │
+                            └─ view() ──▶ Values, for the user: a list that reads them on demand
+
+:class:`Values` is a list: for ``isinstance``, and in all its operations. Its items are described by
+*runs*: ranges of the file, and lists of later additions. Slicing, joining, extending and reversing
+create new runs and read nothing::
+
+    values                      runs    file 0 … 999,999
+    values[2:] + ["x"]                  file 2 … 999,999 │ ["x"]
+    values.insert(5, "y")               file 0 … 4 │ ["y"] │ file 5 … 999,999
+
+``value_file.py`` explains how changes of mutable values are kept.
+
+**Functions written in C can read a list without its methods.** Most do so only with plain lists,
+and iterate over any other. The rest take the length of the plain list underneath (``array.array``),
+or its items too (``heapq.heapify``). So under a :class:`ListValues` is a plain list of the same
+length, whose items raise an error on any use; the error says what to do. If even that list does not
+fit in memory, the values are a :class:`Values`, which no C function takes for a list.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Container, Iterable, Iterator, MutableSequence
+from contextlib import suppress
+from functools import partial
+from heapq import merge
+from itertools import accumulate, chain, islice, repeat
+from opcode import opname
+from types import FrameType
+from typing import Any, NoReturn, SupportsIndex
+
+from map_reduce.execution.failures import shown
+from map_reduce.execution.shuffle.serialization import at_a_time
+from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, Version
+
+VALUES_MAX = 1 << 13
+"""The most values in a piece."""
+
+PIECE_BYTES_MAX = 1 << 19
+"""The approximate limit of a piece. Small, since reading one value means reading its piece."""
+
+VALUES_AT_FIRST = 1 << 8
+"""How many values are held until their size is known."""
+
+RUNS_MAX = 1 << 8
+"""If a list was changed in more places than this, all its values are loaded into memory."""
+
+SORTED_VALUES, SORTED_BYTES = 1 << 17, 8 << 20
+"""How much is sorted in memory at a time."""
+
+FAN_IN = 16
+"""How many sorted parts are merged at a time."""
+
+_IN_PLACE = 13
+"""The argument of BINARY_OP for ``+=``, as in CPython's ``opcode.h`` (NB_INPLACE_ADD)."""
+
+_Read = Callable[[ValuePiece, Any], Any]
+"""Returns the value at a position of a piece, or the values in a slice."""
+
+
+class _Pieces:
+    """Values in a file. More can be added; existing ones keep their places."""
+
+    __slots__ = ("bytes", "ends", "file", "pieces", "version")
+
+    def __init__(self, file: ValueFile) -> None:
+        self.file = file
+        self.version = Version()
+        self.pieces: list[ValuePiece] = []
+        self.ends: list[int] = []  # how many values there are up to the end of each piece
+        self.bytes = 0
+
+    def __len__(self) -> int:
+        return self.ends[-1] if self.ends else 0
+
+    def add(self, values: list[Any], pinned: Container[int]) -> int:
+        """Write all values, or none if this raises. Returns how many the last piece has. For
+        ``pinned`` and the errors, see :meth:`ValueFile.write`."""
+        made: list[tuple[ValuePiece, int]] = []
+        first = count = 0
+        while first < len(values):
+            count = at_a_time(values, first, VALUES_MAX, PIECE_BYTES_MAX)
+            made.append(
+                (self.file.write(values[first : first + count], self.version, pinned), count)
+            )
+            first += count
+        for piece, count in made:
+            self.pieces.append(piece)
+            self.ends.append(len(self) + count)
+            self.bytes += piece.place[1]
+        return count
+
+    def find(self, position: int) -> tuple[ValuePiece, int, int]:
+        """The piece with this value, the value's position there, and the piece's length."""
+        number = bisect_right(self.ends, position)
+        before = self.ends[number - 1] if number else 0
+        return self.pieces[number], position - before, self.ends[number] - before
+
+
+class StoredValues:
+    """Collects a key's values, in place of its list in ``Groups``.
+
+    Args:
+        pinned: the ids of the values that user code may hold.
+    """
+
+    def __init__(self, file: ValueFile, pinned: Container[int] = ()) -> None:
+        self._pinned = pinned
+        self._pieces = _Pieces(file)
+        self._held: list[Any] = []
+        self._most = VALUES_AT_FIRST
+
+    def append(self, value: Any) -> None:
+        self._held.append(value)
+        if len(self._held) >= self._most:
+            self._write()
+
+    def extend(self, values: Iterable[Any]) -> None:
+        values = iter(values)
+        while some := list(islice(values, self._most - len(self._held))):
+            self._held += some
+            if len(self._held) >= self._most:
+                self._write()
+
+    def __len__(self) -> int:
+        return len(self._pieces) + len(self._held)
+
+    def view(self) -> Values:
+        """All values, for reduce. After this, no more can be added."""
+        return _for_user(self._pieces.file, [self.finish()])
+
+    def finish(self) -> _Stretch:
+        """Write the rest, and return all values."""
+        self._write()
+        return _Stretch(self._pieces)
+
+    def _write(self) -> None:
+        if self._held:
+            count = self._pieces.add(self._held, self._pinned)
+            self._most = min(VALUES_MAX, max(VALUES_AT_FIRST // 8, 2 * count))
+            self._held.clear()
+
+
+class _Stretch:
+    """Some of the values in a file, given by a range of their positions."""
+
+    __slots__ = ("pieces", "range")
+
+    def __init__(self, pieces: _Pieces, of: range | None = None) -> None:
+        self.pieces = pieces
+        self.range = range(len(pieces)) if of is None else of
+
+    def __len__(self) -> int:
+        return len(self.range)
+
+    def __getitem__(self, cut: slice) -> _Stretch:
+        return _Stretch(self.pieces, self.range[cut])
+
+    def one(self, at: int) -> Any:
+        piece, position, _ = self.pieces.find(self.range[at])
+        return self.pieces.file.cache.read(piece, position)
+
+    def some(self, at: int, most: int, read: _Read) -> list[Any]:
+        """A new list of the values from this one on that are in the same piece; at least one."""
+        piece, first, length = self.pieces.find(self.range[at])
+        step = self.range.step
+        room = length - 1 - first if step > 0 else first
+        end = first + step * min(most, len(self.range) - at, room // abs(step) + 1)
+        values: list[Any] = read(piece, slice(first, end if end >= 0 else None, step))
+        return values
+
+    def grows_in(self, file: ValueFile) -> bool:
+        """Whether values that are added to the pieces, in this file, follow this stretch."""
+        is_last = self.range.step == 1 and self.range.stop == len(self.pieces)
+        return is_last and self.pieces.file is file
+
+    @property
+    def bytes(self) -> int:
+        """The approximate size of the values in the file."""
+        return len(self.range) * self.pieces.bytes // max(1, len(self.pieces))
+
+
+_Run = _Stretch | list[Any]
+
+
+class Values:
+    """The values of a key that has too many for memory: a list that reads them from disk.
+
+    It can do all that a list can. Operations that need all values in memory still do:
+    ``sorted(values)``, ``list(values)``, ``json.dumps(values)``. ``values.sort()`` does not.
+    """
+
+    def __init__(self, file: ValueFile, runs: list[_Run]) -> None:
+        self._file = file
+        self._readers: dict[int, tuple[list[Any], Iterator[Any]]] = {}
+        self._set(runs)
+
+    def _set(self, runs: list[_Run]) -> None:
+        self._runs = [run for run in runs if len(run)]
+        self._ends = list(accumulate(map(len, self._runs)))
+        self._changed()
+
+    def _changed(self) -> None:
+        """Take the values that they have read ahead away from the iterators."""
+        for values, iterator in list(self._readers.values()):
+            del values[len(values) - operator.length_hint(iterator) :]
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return list
+
+    # ------------------------------------------------------------------ reading
+
+    def __len__(self) -> int:
+        return self._ends[-1] if self._ends else 0
+
+    def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
+        """Yield the values from this one on, some at a time."""
+        while at < len(self):
+            some = self._some(at, VALUES_MAX, read)
+            yield some
+            at += len(some)
+
+    def _some(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
+        run, at = self._find(at)
+        if isinstance(run, list):
+            return run[at : at + most]
+        return run.some(at, most, read or self._file.cache.read)
+
+    def _some_before(self, at: int, most: int) -> list[Any]:
+        """Some values from this one on, backwards."""
+        runs = self._cut(range(at, max(-1, at - most), -1))
+        return Values(self._file, runs)._some(0, most)
+
+    def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
+        """Yield iterators over some values each. If the list is changed, the current one ends."""
+        most = VALUES_MAX
+        while 0 <= at < len(self):
+            values = self._some(at, most) if step > 0 else self._some_before(at, most)
+            iterator, length = iter(values), len(values)
+            self._readers[id(values)] = values, iterator
+            try:
+                yield iterator
+            finally:
+                del self._readers[id(values)]
+            at += step * len(values)
+            most = min(VALUES_MAX, 2 * most) if len(values) == length else max(1, len(values))
+
+    def _find(self, at: int) -> tuple[_Run, int]:
+        """The run with this value, and the value's position there."""
+        number = bisect_right(self._ends, at)
+        run = self._runs[number]
+        return run, at - self._ends[number] + len(run)
+
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(self._iterators(0, 1))
+
+    def __reversed__(self) -> Iterator[Any]:
+        return chain.from_iterable(self._iterators(len(self) - 1, -1))
+
+    def __getitem__(self, index: Any) -> Any:
+        if not isinstance(index, slice):
+            run, at = self._find(self._position(index, "list index out of range"))
+            return run[at] if isinstance(run, list) else run.one(at)
+        runs = self._cut(range(len(self))[index])
+        if sum(run.bytes for run in runs if isinstance(run, _Stretch)) > PIECE_BYTES_MAX:
+            return _for_user(self._file, runs)
+        return [*Values(self._file, runs)]
+
+    def _position(self, index: SupportsIndex, what: str) -> int:
+        try:
+            return range(len(self))[index]
+        except IndexError:
+            raise IndexError(what) from None
+
+    def _cut(self, wanted: range) -> list[_Run]:
+        """Runs with the values at these positions."""
+        found: list[_Run] = []
+        ends = [0, *self._ends]
+        numbers = range(len(self._runs))
+        sign = 1 if wanted.step > 0 else -1
+        for number in numbers[::sign]:
+            run, first, last = self._runs[number], ends[number], ends[number + 1] - 1
+            if sign < 0:
+                first, last = last, first
+            begin = bisect_left(wanted, sign * first, key=sign.__mul__)
+            end = bisect_right(wanted, sign * last, key=sign.__mul__)
+            if begin < end:
+                inside = wanted[begin:end]
+                start, stop = inside.start - ends[number], inside.stop - ends[number]
+                found.append(run[start : stop if stop >= 0 else None : inside.step])
+        return found
+
+    def __contains__(self, value: object) -> bool:
+        return any(value in some for some in self._lists())
+
+    def index(
+        self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize, /
+    ) -> int:
+        first, last, _ = slice(start, stop).indices(len(self))
+        for some in self._lists(first):
+            if first >= last:
+                break
+            with suppress(ValueError):
+                return first + some.index(value, 0, last - first)
+            first += len(some)
+        raise ValueError(f"{shown(value)} is not in list")
+
+    def count(self, value: Any, /) -> int:
+        return sum(some.count(value) for some in self._lists())
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, list):
+            return NotImplemented
+        return len(self) == len(other) and bool(self._compared(operator.eq, other))
+
+    def __ne__(self, other: object) -> bool:
+        return NotImplemented if not isinstance(other, list) else not self == other
+
+    def __lt__(self, other: list[Any]) -> bool:
+        return self._compared(operator.lt, other)  # type: ignore[no-any-return]
+
+    def __le__(self, other: list[Any]) -> bool:
+        return self._compared(operator.le, other)  # type: ignore[no-any-return]
+
+    def __gt__(self, other: list[Any]) -> bool:
+        return self._compared(operator.gt, other)  # type: ignore[no-any-return]
+
+    def __ge__(self, other: list[Any]) -> bool:
+        return self._compared(operator.ge, other)  # type: ignore[no-any-return]
+
+    def _compared(self, compare: Callable[[Any, Any], Any], other: object) -> Any:
+        if not isinstance(other, list):
+            return NotImplemented
+        for mine, theirs in zip(self, other, strict=False):
+            if not (mine is theirs or mine == theirs):
+                return compare(mine, theirs)
+        return compare(len(self), len(other))
+
+    def __repr__(self) -> str:
+        return f"[{', '.join(map(repr, self))}]"
+
+    def __str__(self) -> str:
+        _refuse()  # otherwise json.dumps(values, default=str) would write one text
+
+    def __arrow_array__(self, type: Any = None) -> Any:
+        return sys.modules["pyarrow"].array(list(self), type)  # only pyarrow calls this
+
+    def __sizeof__(self) -> int:
+        return object.__sizeof__(self)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        return list, (), None, iter(self)  # other processes get a plain list
+
+    # ------------------------------------------------------------------ creating new lists
+
+    def copy(self) -> list[Any]:
+        return self[:]  # type: ignore[no-any-return]
+
+    __copy__ = copy
+
+    def _joined(self, *lists: Any) -> Values:
+        runs = [of._cut(range(len(of))) if isinstance(of, Values) else [of[:]] for of in lists]
+        return _for_user(self._file, [*chain.from_iterable(runs)])
+
+    def __add__(self, other: Any) -> Any:
+        return self._joined(self, other) if isinstance(other, list) else NotImplemented
+
+    def __radd__(self, other: Any) -> Any:
+        if not isinstance(other, list):
+            return NotImplemented
+        if _is_in_place(sys._getframe(1)):
+            other.extend(self)
+            return other
+        return self._joined(other, self)
+
+    def __mul__(self, times: SupportsIndex) -> Any:
+        return self._joined(*[self] * operator.index(times))
+
+    __rmul__ = __mul__
+
+    # ------------------------------------------------------------------ changing the list
+
+    def _put(self, start: int, stop: int, values: list[Any]) -> None:
+        """``self[start:stop] = values``"""
+        number = bisect_right(self._ends, start)
+        if number < len(self._runs) and stop <= self._ends[number]:
+            run, before = self._runs[number], self._ends[number] - len(self._runs[number])
+            if isinstance(run, list):
+                run[start - before : stop - before] = values
+                self._set(self._runs)
+                return
+        rest = self._cut(range(stop, len(self)))
+        self._set([*self._cut(range(start)), values, *rest])
+        if len(self._runs) > RUNS_MAX:
+            self._hold()
+
+    def _hold(self) -> None:
+        """Load all values into memory."""
+        try:
+            self._set([[*self]])
+        except MemoryError as error:
+            raise MemoryError(
+                f"this key has {len(self):,} values. They do not fit in memory, which is needed "
+                "to change so many of them one by one: create new values in a loop instead, as in "
+                "(change(value) for value in values)"
+            ) from error
+
+    def __setitem__(self, index: Any, value: Any) -> None:
+        if not isinstance(index, slice):
+            at = self._position(index, "list assignment index out of range")
+            self._put(at, at + 1, [value])
+            return
+        start, stop, step = index.indices(len(self))
+        if step == 1:
+            self._put(start, max(start, stop), [*value])
+            return
+        self._hold()
+        self._held[index] = value
+        self._changed()
+
+    def __delitem__(self, index: Any) -> None:
+        if not isinstance(index, slice):
+            at = self._position(index, "list assignment index out of range")
+            self._put(at, at + 1, [])
+            return
+        start, stop, step = index.indices(len(self))
+        if step == 1:
+            self._put(start, max(start, stop), [])
+            return
+        self._hold()
+        del self._held[index]
+        self._set(self._runs)
+
+    @property
+    def _held(self) -> list[Any]:
+        """All values, if they are in memory."""
+        held: Any = self._runs[0] if self._runs else []
+        return held  # type: ignore[no-any-return]
+
+    def insert(self, index: SupportsIndex, value: Any, /) -> None:
+        at = slice(index, None).indices(len(self))[0]
+        self._put(at, at, [value])
+
+    def pop(self, index: SupportsIndex = -1, /) -> Any:
+        at = self._position(index, "pop index out of range" if self else "pop from empty list")
+        value = self[at]
+        self._put(at, at + 1, [])
+        return value
+
+    def remove(self, value: Any, /) -> None:
+        try:
+            at = self.index(value)
+        except ValueError:
+            raise ValueError("list.remove(x): x not in list") from None
+        self._put(at, at + 1, [])
+
+    def clear(self) -> None:
+        self._set([])
+
+    def reverse(self) -> None:
+        self._set(self._cut(range(len(self))[::-1]))
+
+    def append(self, value: Any, /) -> None:
+        self.extend((value,))
+
+    def extend(self, values: Iterable[Any], /) -> None:
+        values = iter(self[:] if values is self else values)
+        while some := [*islice(values, VALUES_MAX)]:
+            last = self._runs[-1] if self._runs else None
+            if not isinstance(last, list):
+                self._set([*self._runs, some])
+                continue
+            last += some
+            self._ends[-1] += len(some)
+            self._changed()
+            if len(last) % VALUES_MAX < len(some):
+                self._write_last()
+
+    def _write_last(self) -> None:
+        """Write the last run, which was added, to disk if it can be pickled."""
+        *runs, added = self._runs
+        assert isinstance(added, list)
+        pieces, first = _Pieces(file := self._file.of_this_process()), 0
+        if runs and isinstance(before := runs[-1], _Stretch) and before.grows_in(file):
+            runs.pop()
+            pieces, first = before.pieces, before.range.start
+        with suppress(Exception):  # a class can raise anything here: the run stays in memory
+            pieces.add(added, set(map(id, added)))
+            self._set([*runs, _Stretch(pieces, range(first, len(pieces)))])
+
+    def __iadd__(self, other: Iterable[Any]) -> Any:  # type: ignore[misc]
+        self.extend(other)
+        return self
+
+    def __imul__(self, times: SupportsIndex) -> Any:
+        self._set((self * times)._runs)
+        return self
+
+    # ------------------------------------------------------------------ sorting
+
+    def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
+        in_order = partial(sorted, key=key, reverse=reverse)
+        self.sort_with(in_order, lambda: key, descending=reverse)
+
+    def sort_with(
+        self,
+        sort: Callable[[list[Any]], list[Any]],
+        merged_by: Callable[[], Callable[[Any], Any] | None],
+        *,
+        descending: bool = False,
+    ) -> None:
+        """Sort the values with memory for only a part of them at a time.
+
+        Args:
+            sort: sorts a part.
+            merged_by: called when all parts are sorted. Returns the key function for comparing
+                values of different parts, or None.
+
+        Raises:
+            Exception: whatever the comparisons raise.
+        """
+        cache, file = self._file.cache, self._file.sibling()
+        pinned = cache.flush()
+        pinned.update((id(one), one) for run in self._runs if isinstance(run, list) for one in run)
+        runs: list[Values] = []
+        part: list[Any] = []
+        most = self._sorted_at_a_time()
+        for some in chain(self._lists(read=cache.peek), [None]):
+            if some is not None:
+                part += some
+            if len(part) >= most or (some is None and part):
+                runs.append(_stored(file, sort(part), pinned))
+                part = []
+        key = merged_by()
+        while len(runs) > 1:
+            file = file.sibling()  # the previous one is deleted with its last reader
+            parts = [chain.from_iterable(run._lists(read=cache.peek)) for run in runs]
+            runs = [
+                _stored(file, merge(*parts[at : at + FAN_IN], key=key, reverse=descending), pinned)
+                for at in range(0, len(parts), FAN_IN)
+            ]
+        ordered = runs[0] if runs else Values(file, [])
+        for version in ordered._versions():
+            for source in self._versions():
+                version.copy_from(source)
+        self._set(ordered._runs)
+
+    def _versions(self) -> set[Version]:
+        return {run.pieces.version for run in self._runs if isinstance(run, _Stretch)}
+
+    def _sorted_at_a_time(self) -> int:
+        size = sum(run.bytes for run in self._runs if isinstance(run, _Stretch))
+        return max(1, min(SORTED_VALUES, SORTED_BYTES * len(self) // max(1, size)))
+
+
+class ListValues(Values, list[Any]):
+    """Values that C code accepts as a list, too."""
+
+    __str__ = Values.__repr__
+    _guards = 0
+
+    def _changed(self) -> None:
+        super()._changed()
+        length = len(self)
+        self._file.cache.references_left -= length - self._guards
+        self._guards = length
+        list.__delitem__(self, slice(length, None))
+        list.extend(self, repeat(_GUARD, length - list.__len__(self)))
+
+    def __del__(self) -> None:
+        self._file.cache.references_left += self._guards
+
+
+MutableSequence.register(Values)
+
+
+def _for_user(file: ValueFile, runs: list[_Run]) -> Values:
+    fits = sum(map(len, runs)) <= file.cache.references_left
+    return (ListValues if fits else Values)(file, runs)
+
+
+def _stored(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> Values:
+    stored = StoredValues(file, pinned)
+    stored.extend(values)
+    return Values(file, [stored.finish()])
+
+
+def _is_in_place(frame: FrameType) -> bool:
+    """Whether the current instruction is ``+=``. Python also calls ``__radd__`` for that if a plain
+    list is on the left, and would then leave that list unchanged."""
+    at = frame.f_lasti
+    code, argument = frame.f_code.co_code[at : at + 2]
+    name = opname[code]
+    return name == "INPLACE_ADD" or (name == "BINARY_OP" and argument == _IN_PLACE)
+
+
+def _refuse(*_: object) -> NoReturn:
+    raise TypeError(
+        "this key has too many values for memory, so they are read from disk, but the called "
+        "function needs a list in memory: pass it list(values) if that fits, or read the values "
+        "with for, sorted, heapq.nsmallest or itertools"
+    )
+
+
+_REFUSED = (
+    *("lt", "le", "gt", "ge", "eq", "ne", "hash", "bool", "len", "iter", "getitem", "index"),
+    *("add", "radd", "sub", "rsub", "mul", "rmul", "truediv", "rtruediv", "int", "float"),
+    *("str", "repr", "format", "reduce_ex"),
+)
+_GUARD = type(
+    "value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED}
+)()
+"""The item of a list whose values are on disk."""

@@ -1,0 +1,263 @@
+"""Measures the memory of worker processes, keeps it within limits, and protects the node from them.
+
+Measuring Python objects one by one would be too slow: a list of a million numbers can be 8 MB or
+40. But the kernel knows the memory of the whole process (``/proc/self/statm``), and reading that is
+quick. So code that fills memory reads it regularly. Without such a file, allocated objects are
+counted.
+
+Freed memory does not all go back to the system: gaps between remaining objects are only reused for
+new ones, and user code can hold much memory itself. A process that is over its limit even after it
+has written everything to disk must not write again after every other record. So after each write,
+the limit is at least one step (``STEP_SHARE``) above the memory in use then.
+
+The limit is a share of the machine, but other programs can need more than their share: several
+nodes, a browser. So if little memory is left on the machine, a process that has grown by a step
+writes to disk too.
+
+**A limit that a job sets** is for memory in use. But Linux can only limit the memory that a process
+*reserves* (RLIMIT_DATA), and that can be much more: each thread reserves 8 MiB for its stack and
+mostly uses a few kB. So the kernel's limit is adjusted several times a second::
+
+    reserved and not used │ in use │ left of the limit │ the same again, for large reservations │
+                                                                                    kernel's limit
+
+If more memory is in use than allowed, nothing more can be reserved. Python then raises a
+MemoryError at that place. There is no such limit on other systems than Linux.
+
+**A worker ends before the memory of its container runs out** (:class:`Warden`). When a control
+group reaches its memory limit, the kernel ends one of its processes. In Kubernetes it ends all of
+them, and so the node too (``memory.oom.group``). The kernel gives no warning in time, so the
+template, which runs no user code and has no other threads, watches how much memory is left. (For
+workers with interpreters of their own, a thread of the node does.)
+
+On a busy machine a look can come so late that the memory is used up before it. So while memory is
+short, all workers run on one processor, and that is the warden's own: as long as the warden has to
+wait for it, no worker has it either, and while the warden looks, nobody fills memory. How much is
+short depends on how late the last looks were::
+
+    left                                          the warden
+    ────────────────────────────────────────────  ──────────────────────────────────────────────────
+    enough for several late looks                 only looks: the less is left, the sooner again
+    less (short)                                  shares its processor with all workers
+    hardly any, or not enough for the next look   ends the one that uses most; the others wait until
+                                                  its memory is free, and go on one by one
+
+Processes that have no work at present end sooner, while a quarter of the memory is still left; the
+node starts them again when it needs them (``workers/pool/spawner.py``).
+
+A limit of the kernel (RLIMIT_DATA) would not do. If other workers have taken the memory, a function
+would get a MemoryError for no fault of its own. Many functions catch all exceptions of a record,
+and the job's result would be wrong.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable
+from typing import Protocol
+
+from map_reduce.util.machine import (
+    STATM,
+    machine_is_short,
+    memory_bytes,
+    pages_of,
+)
+from map_reduce.util.native import bytes_of_tables
+
+STEP_SHARE = 8
+"""The least growth between two writes to disk, as a part of the limit, up to ``STEP_BYTES_MAX``."""
+
+STEP_BYTES_MAX = 256 << 20
+
+SHARE_OF_BOUND = 0.5
+"""Spilling begins at this share of a worker process's memory limit. The rest is for the writing
+itself, for a dict that grows, and for user code."""
+
+SHARE_OF_MACHINE = 0.5
+"""The share of the machine's memory that all slots together can use before they spill."""
+
+GROWTH_IN_MEMORY = 32
+"""Small keys and values need this many times more room in memory than pickled."""
+
+LOOKS_PER_LOOK_AT_MACHINE = 16
+
+BYTES_PER_OBJECT = 96
+"""A guess at the size of an object, if the process cannot be measured."""
+
+
+class Gauge(Protocol):
+    """Tells when data in memory must be written to disk."""
+
+    bound_bytes: int
+    """How much memory the process can use before it spills."""
+
+    def is_over(self) -> bool:
+        """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
+
+    def is_filled(self, pickled_bytes: int) -> bool:
+        """The same after ``pickled_bytes`` more were stored. Measures only if that matters."""
+
+    def is_eased(self) -> bool:
+        """Whether there is room again after some data was freed."""
+
+    def relieved(self) -> None:
+        """Note that everything possible was written to disk and freed."""
+
+    def grown(self) -> float:
+        """How much the process grew from the measurement at the last such call to the latest one,
+        as a share of the limit."""
+
+
+class MemoryGauge:
+    """The gauge of this process.
+
+    Args:
+        bound_bytes: how much memory it can use before it spills.
+        measure: returns the bytes in use now.
+        is_short: returns whether little memory is left on the machine.
+    """
+
+    def __init__(
+        self,
+        bound_bytes: int,
+        measure: Callable[[], int] | None = None,
+        is_short: Callable[[], bool] | None = None,
+    ) -> None:
+        self._measure = measure or measure_of_process()
+        self._is_short = is_short or machine_is_short
+        self._looks = 0
+        self._held_bytes = 0
+        self._step = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
+        self.bound_bytes = bound_bytes
+        self._taken = self._seen = self._least = self._bound = -1  # not measured yet
+        self._share = 1.0 / max(1, bound_bytes)
+
+    def is_over(self) -> bool:
+        self._seen = taken = self._measure()
+        self._held_bytes = 0
+        if self._taken < 0:
+            self._begin_at(taken)
+        if taken > self._bound:
+            return True
+        self._looks += 1
+        if self._looks % LOOKS_PER_LOOK_AT_MACHINE:
+            return False
+        return taken > self._least and self._is_short()
+
+    def is_filled(self, pickled_bytes: int) -> bool:
+        self._held_bytes += pickled_bytes
+        return self._held_bytes * GROWTH_IN_MEMORY > self._step // 4 and self.is_over()
+
+    def is_eased(self) -> bool:
+        give_back()
+        self._taken = self._seen = self._measure()
+        return self._taken <= self._bound - self._step
+
+    def relieved(self) -> None:
+        give_back()
+        self._begin_at(self._measure())
+
+    def _begin_at(self, taken: int) -> None:
+        self._taken = self._seen = taken
+        self._least = taken + self._step
+        self._bound = max(self.bound_bytes, self._least)
+
+    def grown(self) -> float:
+        before, self._taken = self._taken, self._seen
+        return (self._taken - before) * self._share
+
+
+class Unbounded:
+    """A gauge that never asks for a write to disk."""
+
+    bound_bytes = sys.maxsize
+
+    def is_over(self) -> bool:
+        return False
+
+    def is_filled(self, pickled_bytes: int) -> bool:
+        return False
+
+    def is_eased(self) -> bool:
+        return True
+
+    def relieved(self) -> None:
+        pass
+
+    def grown(self) -> float:
+        return 0.0
+
+
+class Pace:
+    """Chooses how much to do between two looks at memory: more if it hardly grows.
+
+    Args:
+        first, most: how much to do until the first look, and at most between two looks.
+    """
+
+    def __init__(self, gauge: Gauge, first: int, most: int) -> None:
+        self.now = min(first, most)
+        self._gauge = gauge
+        self._most = most
+        self._done = 0
+
+    def look(self, done: int) -> bool:
+        """Note the work done, and return whether memory is over its limit. Measures only if it is
+        time, and adapts ``now`` to the growth."""
+        self._done += done
+        if self._done < self.now:
+            return False
+        self._done = 0
+        over = self._gauge.is_over()
+        grown = self._gauge.grown()
+        if grown < 1 / 64:
+            self.now = min(2 * self.now, self._most)
+        elif grown > 1 / 16:
+            self.now = max(1, self.now // 4)
+        return over
+
+
+def bound_of(memory_mb_max: int, slots: int) -> int:
+    """How many bytes of memory an attempt can use before it spills.
+
+    Args:
+        memory_mb_max: the worker process's limit in MiB; 0: no limit.
+        slots: how many worker processes share the machine, or the node's part of it.
+    """
+    share = int(memory_of_machine() * SHARE_OF_MACHINE / max(1, slots))
+    return min(share, int((memory_mb_max << 20) * SHARE_OF_BOUND)) if memory_mb_max else share
+
+
+@functools.cache
+def memory_of_machine() -> int:
+    """The machine's memory in bytes, or the part that this process can use."""
+    return memory_bytes()
+
+
+@functools.cache
+def measure_of_process() -> Callable[[], int]:
+    """A function that returns how many bytes of memory this process uses."""
+    if not os.path.exists(STATM):
+        return lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
+    page = os.sysconf("SC_PAGE_SIZE")
+    return lambda: pages_of() * page
+
+
+@functools.cache
+def _trim() -> Callable[[int], int] | None:
+    """The function ``malloc_trim`` of glibc, or None."""
+    import ctypes  # late: few attempts need it
+
+    try:
+        return ctypes.CDLL(None).malloc_trim
+    except (OSError, AttributeError):
+        return None
+
+
+def give_back() -> None:
+    """Return freed memory to the system, also from the middle of the heap."""
+    trim = _trim()
+    if trim is not None:
+        trim(0)

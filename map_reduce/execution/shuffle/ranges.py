@@ -1,0 +1,129 @@
+"""Divides the keys of a job that sorts into ranges."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Any, Protocol
+
+from map_reduce.errors import BadKeyError
+from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.shuffle.serialization import (
+    load,
+)
+from map_reduce.util.ordering import (
+    IncomparableError,
+    Key,
+    by_rank,
+    in_order,
+)
+
+
+class Indexed(Protocol):
+    """Something with a length and an index."""
+
+    def __getitem__(self, at: int, /) -> Any: ...
+
+    def __len__(self) -> int: ...
+
+
+class RangePartitioner:
+    """Chooses partitions by ranges of keys.
+
+    Args:
+        bounds: sorted keys; a key belongs to the partition after the last bound that is not larger.
+    """
+
+    def __init__(self, bounds: list[Any]) -> None:
+        self._bounds = bounds
+
+    @classmethod
+    def loaded(cls, pickled: bytes) -> RangePartitioner:
+        """Load the result of :func:`sample_bounds`; b"" means no bounds.
+
+        Raises:
+            FunctionError: a key does not unpickle in this process.
+        """
+        return cls(load(pickled, "keys of the job")[0] if pickled else [])
+
+    @classmethod
+    def cut(cls, ordered: list[Any], ranges: int) -> RangePartitioner:
+        """``ranges`` ranges of about equally many of these sorted keys, some perhaps repeated."""
+        firsts = [len(ordered) * cut // ranges for cut in range(1, ranges)] if ordered else []
+        return cls([ordered[first] for first in firsts])
+
+    def stretches(self, keys: Iterable[Any]) -> list[list[Any]]:
+        """Sort keys and divide them by partition.
+
+        Raises:
+            Stopped: two keys have no order.
+        """
+        ordered = sorted_keys(keys)
+        return [ordered[first:last] for first, last in pairwise(self.cuts(ordered))]
+
+    def cuts(self, ordered: list[Any]) -> list[int]:
+        """The positions in sorted keys where each partition begins, and where the last one ends.
+
+        Raises:
+            Stopped: a key and a bound have no order.
+        """
+
+        def ends(ranked: Key | None) -> list[int]:
+            found = [0]
+            for bound in self._bounds:
+                rank = bound if ranked is None else ranked(bound)
+                found.append(bisect_left(ordered, rank, found[-1], key=ranked))
+            return [*found, len(ordered)]
+
+        try:
+            return by_rank(ends, ordered + self._bounds)
+        except IncomparableError as error:
+            raise Unsortable(error) from error
+
+    def cuts_of_one_type(self, ordered: Indexed) -> list[int] | None:
+        """Like :meth:`cuts`, for keys that are all str or all ints. Returns None if a bound has
+        another type."""
+        kind = type(ordered[0])
+        if any(type(bound) is not kind for bound in self._bounds):
+            return None
+        found = [0]
+        for bound in self._bounds:
+            found.append(bisect_left(ordered, bound, found[-1]))
+        return [*found, len(ordered)]
+
+
+def sorted_keys(keys: Iterable[Any]) -> list[Any]:
+    """Sort keys.
+
+    Raises:
+        Stopped: two of them have no order.
+        Exception: whatever a class's own ``<`` raises.
+    """
+    try:
+        return in_order(keys)
+    except IncomparableError as error:
+        raise Unsortable(error) from error
+
+
+class Unsortable(Stopped):
+    """Two keys have no order."""
+
+    def __init__(self, error: IncomparableError, whence: str = "") -> None:
+        self.error = error
+        one, other = map(shown, error.values)
+        super().__init__(
+            BadKeyError,
+            f"in sorting by keys{': ' if whence else ''}{whence}",
+            f"the keys {one} and {other} cannot be sorted, which sort=True requires: "
+            f"{error.reason}; return keys that can be compared, such as only strings, or tuples "
+            "of the same types",
+        )
+
+    @property
+    def keys(self) -> tuple[Any, Any]:
+        return self.error.values
+
+    def told_from(self, whence: str) -> Unsortable:
+        """The same error, with the origin of the keys."""
+        return Unsortable(self.error, whence)

@@ -1,0 +1,164 @@
+"""Encodes and reads the files that tasks write: map outputs for reduce tasks, and results.
+
+A map task's output has its partitions one after another, each as a segment; empty partitions have
+none. A reduce task gets the segments of neighbouring partitions in one piece.
+
+    ┌ header ─────────────────────────────────────────────┐┌ body ──────────────────────────┐
+    │ "MRs1"  partition  keys  values  hashes  bytes  crc ││ pickled (keys, counts, values) │
+    └─────────────────────────────────────────────────────┘└────────────────────────────────┘
+
+``values`` holds the values of all keys one after another, and ``counts`` the number for each key
+(None: one each, as after a combiner). Two flat lists pickle several times faster than a list for
+each key. A key can occur several times, each time with later values
+(``partitions.written_as_they_came``).
+
+``hashes`` is the fingerprint (``keys.py``), modulo 2**64, of the keys in the process that wrote
+them. If a reader computes another one, the keys' hashes differ between processes, and equal keys
+may be in different partitions.
+"""
+
+from __future__ import annotations
+
+import functools
+import struct
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+from map_reduce.errors import (
+    BlockCorruptError,
+)
+from map_reduce.execution.shuffle.keys import fingerprint_of
+from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.native import compiled
+
+MAGIC, ADDED = b"MRs1", b"MRs+"
+"""The first bytes of a segment; see :func:`as_sums`."""
+
+HEADER = struct.Struct("<4sIQQQQI")
+_COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
+HASHES = 1 << 64
+
+LONG_BYTES = 1 << 16
+"""Longer bodies get their checksum from ``isal``, which computes the same ten times faster."""
+
+
+class Header(NamedTuple):
+    partition: int
+    keys: int
+    values: int
+    hashes: int
+    body_bytes: int
+    crc: int
+    added: bool = False
+
+
+_Lists = tuple[list[Any], "list[int] | None", list[Any]]
+
+
+class Segment:
+    """Keys with their values: ``counts[i]`` of ``values`` belong to ``keys[i]``, or one if None.
+
+    Attributes:
+        body: the pickled lists until their first use; then empty.
+    """
+
+    __slots__ = ("_lists", "body")
+
+    def __init__(self, keys: list[Any], counts: list[int] | None, values: list[Any]) -> None:
+        self._lists: _Lists | None = (keys, counts, values)
+        self.body: bytes | memoryview = b""
+
+    @classmethod
+    def packed(cls, body: bytes | memoryview) -> Segment:
+        """Create a segment that is not unpickled yet."""
+        segment = cls([], None, [])
+        segment._lists, segment.body = None, body
+        return segment
+
+    @property
+    def lists(self) -> _Lists:
+        """Keys, counts and values. Raises FunctionError if one cannot be unpickled here."""
+        if self._lists is None:
+            plain = None if compiled is None else compiled.load_lists(self.body)
+            keys, counts, values = plain or load(self.body, "keys or values of the job")
+            self._lists, self.body = (keys, counts or None, values), b""
+        return self._lists
+
+    @property
+    def keys(self) -> list[Any]:
+        return self.lists[0]
+
+    @property
+    def counts(self) -> list[int] | None:
+        return self.lists[1]
+
+    @property
+    def values(self) -> list[Any]:
+        return self.lists[2]
+
+
+def encoded(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
+    """Encode a partition with these keys. ``counts`` has the number of each key's values, and can
+    be empty if each has one.
+
+    Raises:
+        Exception: whatever user classes raise on being pickled.
+    """
+    if len(values) == len(keys):  # and no key is without values
+        counts = []
+    body = dump_lists(keys, counts, values, apart=1)
+    return with_header(partition, len(keys), len(values), fingerprint_of(keys), body)
+
+
+def with_header(partition: int, keys: int, values: int, fingerprint: int, body: bytes) -> bytes:
+    """Add the header to a body."""
+    fields = (partition, keys, values, fingerprint % HASHES, len(body))
+    return HEADER.pack(MAGIC, *fields, _checksum(fields, body)) + body
+
+
+def as_sums(segment: bytes) -> bytes:
+    """The segment, with a mark that its ints were added up without a combiner."""
+    return b"".join((ADDED, memoryview(segment)[len(MAGIC) :]))
+
+
+def header_of(data: bytes, source: str) -> Header:
+    """Read the header at the start of ``data``.
+
+    Raises:
+        BlockCorruptError: there is no valid header.
+    """
+    if len(data) < HEADER.size:
+        raise BlockCorruptError(f"{source} ends within the header of a segment")
+    magic, *fields = HEADER.unpack_from(data)
+    if magic not in (MAGIC, ADDED):
+        raise BlockCorruptError(f"{source} has no segment where one should begin")
+    return Header._make((*fields, magic == ADDED))
+
+
+def decoded(header: Header, body: bytes | memoryview, source: str) -> Segment:
+    """Decode a segment.
+
+    Raises:
+        BlockCorruptError: header and body do not match their checksum.
+    """
+    if _checksum(header[:5], body) != header.crc:
+        raise BlockCorruptError(
+            f"partition {header.partition} of {source} does not match its checksum"
+        )
+    return Segment.packed(body)
+
+
+def _checksum(fields: tuple[int, ...], body: bytes | memoryview) -> int:
+    crc32 = zlib.crc32 if len(body) < LONG_BYTES else _fastest_crc32()
+    return crc32(body, zlib.crc32(_COVERED.pack(*fields)))
+
+
+@functools.cache
+def _fastest_crc32() -> Callable[[bytes | memoryview, int], int]:
+    try:
+        from isal import isal_zlib  # late: small jobs would not make up for the import
+    except ImportError:  # not available for all machines
+        return zlib.crc32
+    return isal_zlib.crc32

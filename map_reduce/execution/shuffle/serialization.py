@@ -1,0 +1,173 @@
+"""Pickles lists of keys and values, with errors that say what to do."""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any, BinaryIO
+
+from map_reduce.errors import (
+    FunctionError,
+    MapReduceError,
+)
+from map_reduce.pickling.objects import is_read
+from map_reduce.util.lazy import Late
+from map_reduce.util.native import compiled, kinds_of
+
+TYPE_CHECKING = False  # as in ``util/environment.py``
+
+if TYPE_CHECKING:
+    from map_reduce.pickling import pickler
+else:
+    pickler = Late("map_reduce.pickling.pickler")
+
+
+# ----------------------------------------------------------------------
+# Pickling user objects, with errors that say what to do.
+#
+# Most data of jobs are lists of scalars, and of tuples and lists of scalars. Compiled code
+# (``native/pickles.c``) pickles them several times faster, without the memo by which pickle
+# recognises objects that it has already written. But if texts repeat, for example if map gives its
+# whole line with every word, the memo keeps the output small.
+#
+# All other data goes through :mod:`map_reduce.pickling`, which includes classes that other
+# processes could not import. Plain pickle would write ``__main__.Point``, but every process has
+# another ``__main__``.
+
+
+SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
+_TEXTS = frozenset((str, bytes))
+
+PIECE_BYTES = 4 << 20
+"""The approximate limit of a pickle. A reader needs only a few times this much memory."""
+
+_SAMPLES = 16
+_LOOKED_AT_MIN, _LOOKED_AT_SHARE = 1 << 10, 8
+
+
+def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes:
+    """Pickle a tuple of lists. In each of the first ``apart`` lists, no object occurs twice.
+
+    ``unread``: leave out the items of iterators, so that these can still be read.
+
+    Raises:
+        Exception: whatever user classes raise on being pickled.
+    """
+    if compiled is not None and not any(map(_repeats_objects, lists[apart:])):
+        data = compiled.dump_lists(lists)
+        if data is not None:
+            return data
+    return dumps_unread(lists) if unread else dumps(lists)
+
+
+def at_a_time(values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES) -> int:
+    """How many ``values`` from ``first`` on fit into a pickle of about ``bytes_max``.
+
+    Estimated from a few of them; between 1 and ``most``.
+    """
+    count = min(len(values) - first, most)
+    if count <= 1:
+        return count
+    samples = min(_SAMPLES, 1 + count // 64)
+    sample = values[first : first + count : -(-count // samples)]
+    try:
+        each = len(dump_lists(sample, unread=True)) / len(sample)
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  pickling all values will report it
+        return count
+    return max(1, min(count, int(bytes_max / each)))
+
+
+def load(
+    data: bytes | memoryview | BinaryIO, what: str, kind: type[MapReduceError] = FunctionError
+) -> Any:
+    """Unpickle ``data``, or the next pickle in a file. ``what`` describes it in messages.
+
+    Raises:
+        kind: the data does not unpickle in this process.
+    """
+    try:
+        return pickle.loads(data) if isinstance(data, bytes | memoryview) else pickle.load(data)
+    except ModuleNotFoundError as error:
+        raise kind(
+            f"{what} cannot be unpickled: they need the module {error.name!r}, which is not "
+            "installed on this node; install it on every node, or, if it is your own module, "
+            "import it at the top of the script, so that it is sent to the nodes"
+        ) from error
+    except (ImportError, AttributeError) as error:
+        raise kind(
+            f"{what} cannot be unpickled: {error}; does this node have another version of that "
+            "module than the machine that submitted the job?"
+        ) from error
+    except MemoryError:
+        raise
+    except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
+        raise kind(f"{what} cannot be unpickled: {type(error).__name__}: {error}") from error
+
+
+def told_of_unpicklable(value: Any, role: str, why: str) -> str:
+    """Say that a key or value from map cannot be sent, and what to return instead."""
+    return (
+        f"a {role} of type {type(value).__name__} cannot be sent to another process ({why}); "
+        "return plain data instead, such as text, a number or a tuple"
+    )
+
+
+def pickles(value: Any) -> str:
+    """Why ``value`` cannot be pickled, or "" if it can."""
+    try:
+        dumps_unread(value)
+    except Exception as error:  # noqa: BLE001  user classes can raise anything
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
+def _repeats_objects(values: list[Any]) -> bool:
+    """Whether the values need pickle's memo: to stay small, or so that a list that is among them
+    twice is one list after loading, too."""
+    if _repeats_texts(values):
+        return True
+    if list not in kinds_of(values):
+        return False
+    lists = [id(value) for value in values if type(value) is list]
+    return len(set(lists)) < len(lists)
+
+
+def _repeats_texts(values: list[Any]) -> bool:
+    """Whether the same text objects occur again and again, and would be written each time.
+
+    Only a part of many values is checked. In a part, at least that share of the repeated objects
+    meets an equal one.
+    """
+    if not values or type(values[0]) not in _TEXTS:
+        return False
+    looked_at = max(min(len(values), _LOOKED_AT_MIN), len(values) // _LOOKED_AT_SHARE)
+    twice = looked_at - len(set(map(id, values[:looked_at])))
+    return twice / looked_at > 0.1 * looked_at / len(values)
+
+
+# ----------------------------------------------------------------------
+# Pickling iterators as lists of their items.
+#
+# A generator cannot be pickled, and other iterators are of little use once they are pickled: they
+# can be read only once. So the results of reduce, and anything in them or in the values of map, can
+# be iterators or views such as ``counts.values()``, and arrive as lists. Endless iterators
+# (``itertools.count``) stay as they are.
+#
+# An iterator can be read only once, so only :func:`dumps` reads it, when it is written.
+# :func:`dumps_unread` is for measuring values, or checking whether they pickle.
+
+
+def read_iterator(value: Any) -> Any:
+    """The value, or the list of its items if it is an iterator. Raises what the iterator raises."""
+    return list(value) if is_read(type(value)) else value
+
+
+def dumps(value: Any) -> bytes:
+    """Pickle a value, with the items of its iterators. Raises what either raises."""
+    return pickler.dump_bytes(value, pickler.ReadingPickler)
+
+
+def dumps_unread(value: Any) -> bytes:
+    """Pickle a value with nothing in place of its iterators, which are not read."""
+    return pickler.dump_bytes(value, pickler.NotReadingPickler)

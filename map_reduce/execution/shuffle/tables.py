@@ -1,0 +1,328 @@
+"""Holds plain pairs in the tables of the compiled part."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+from typing import Any
+
+from map_reduce.execution.shuffle.keys import PRIMES, are_plain, fingerprint_of
+from map_reduce.execution.shuffle.pairs import (
+    Pairs,
+    are_mostly_different,
+)
+from map_reduce.execution.shuffle.partitions import (
+    VALUES_MAX,
+    encoded_pieces,
+    pieces_of,
+    written_in_order,
+)
+from map_reduce.execution.shuffle.ranges import RangePartitioner
+from map_reduce.execution.shuffle.segments import (
+    Segment,
+    with_header,
+)
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES
+from map_reduce.util.native import compiled
+
+_SEED_BYTES = 16
+
+KEYS_MOVED_MAX = 1 << 18
+"""Tables with more keys are not converted to dicts, which need three times as much memory."""
+
+LARGE_PAIR_BYTES = 64
+"""Larger pairs are written without grouping them first."""
+
+ONCE_SHARE_MIN = 0.95
+"""If at least this share of the pairs have a new key, a table is not worth its time."""
+
+KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
+"""Few enough to stay in the processor's cache until they are reduced."""
+
+GROUP_VALUES_MAX = 1 << 18
+"""Keys with more values are reduced in the way that limits their memory."""
+
+_INT = frozenset((int,))
+
+
+class SumTable:
+    """The sum of each key's values. Needs the compiled part.
+
+    Args:
+        counts: whether each pair counts as 1, whatever its value.
+
+    Attributes:
+        add, add_from, add_mapped, merge: see ``kernel.CompiledTable``.
+    """
+
+    def __init__(self, *, counts: bool = False) -> None:
+        assert compiled is not None
+        self.table = table = compiled.Table(os.urandom(_SEED_BYTES), counts)
+        self.add, self.add_from, self.merge = table.add, table.add_from, table.merge
+        self.add_mapped = table.add_mapped
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def clear(self) -> None:
+        """Forget all keys, and free their memory."""
+        self.table.clear()
+
+    def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
+        """The segments, as :func:`partitions.written` yields them."""
+        hashes = fingerprint_of(("",))  # as for all text
+        for partition, body, count in self._pickled(partitions, counts=True):
+            head = partition, count, count, hashes
+            yield partition, with_header(*head, body), count
+
+    def segments(self) -> Iterator[tuple[int, Segment]]:
+        """Yield all keys as segments of one partition, each with its length in bytes."""
+        for _, body, _ in self._pickled(1, counts=True):
+            yield len(body), Segment.packed(body)
+
+    def results(self) -> Iterator[tuple[bytes, int]]:
+        """Yield all keys as parts of results (``segments.py``), each with its number of keys."""
+        for _, body, count in self._pickled(1, counts=False):
+            yield body, count
+
+    def _pickled(self, partitions: int, *, counts: bool) -> Iterator[tuple[int, bytes, int]]:
+        first = 0
+        for partition, left in enumerate(self.table.deal(partitions, PRIMES[0])):
+            while left:
+                most = min(left, VALUES_MAX)
+                body, count = self.table.pickled(first, most, PIECE_BYTES, counts)
+                yield partition, body, count
+                first += count
+                left -= count
+
+
+class GroupTable:
+    """All values of each key. Needs the compiled part.
+
+    Attributes:
+        add: ``group`` of ``kernel.CompiledTable``.
+    """
+
+    def __init__(self) -> None:
+        assert compiled is not None
+        self._table = compiled.Table(os.urandom(_SEED_BYTES), True)
+        self.add = self._table.group
+
+    def __len__(self) -> int:
+        return len(self._table)
+
+    def clear(self) -> None:
+        """Forget all keys and values, and free their memory."""
+        self._table.clear()
+
+    def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
+        """The segments, as :func:`partitions.written` yields them. This empties the table."""
+        sizes = self._table.deal(partitions, PRIMES[0])
+        keys, counts, values = self._table.listed()
+        self.clear()
+        first = start = 0
+        for partition, size in enumerate(sizes):
+            if size:
+                some = counts[first : first + size]
+                end = start + sum(some)
+                pieces = pieces_of(keys[first : first + size], some, values[start:end])
+                yield from encoded_pieces(partition, pieces)
+                first, start = first + size, end
+
+    def segment(self) -> Segment:
+        self._table.deal(1, PRIMES[0])
+        return Segment(*self._table.listed())
+
+    def packed(self) -> PackedPairs | None:
+        """A copy as packed pairs, if hardly any key repeats, and all values are plain and have no
+        lists, which map might still fill."""
+        if len(self) < ONCE_SHARE_MIN * self._table.logged():
+            return None
+        pairs, packed = Pairs(), PackedPairs()
+        pairs.take(self.segment())
+        assert compiled is not None
+        if compiled.Pairs().dumped(pairs.values) is None:
+            return None
+        left = packed.add(list(zip(pairs.keys, pairs.values, strict=True)))
+        return packed if left is None else None
+
+
+class PackedPairs:
+    """Pairs whose keys are all str, or all ints, as bytes. Needs the compiled part.
+
+    Attributes:
+        add, add_final, is_waiting: see ``kernel.CompiledPairs``.
+    """
+
+    def __init__(self) -> None:
+        assert compiled is not None
+        self._pairs = compiled.Pairs()
+        self.add, self.add_final = self._pairs.add, self._pairs.add_final
+        self.is_waiting = self._pairs.is_waiting
+
+    def __len__(self) -> int:
+        return len(self._pairs)
+
+    def clear(self) -> None:
+        """Forget all pairs, and free their memory."""
+        self._pairs.clear()
+
+    def are_better_grouped(self) -> bool:
+        """Whether a few keys have many small values. Then it is cheaper to write each key once."""
+        return (
+            bool(self._pairs)
+            and self._pairs.item_bytes() < LARGE_PAIR_BYTES * len(self)
+            and not are_mostly_different(self._pairs)
+        )
+
+    def written(
+        self, partitions: int, ranges: RangePartitioner | None
+    ) -> Iterator[tuple[int, bytes, int]]:
+        """The segments, as ``partitions.written`` gives them."""
+        pairs = self._pairs
+        if not pairs:
+            return
+        if ranges is None:
+            ends = list(accumulate(pairs.deal(partitions, PRIMES[0]), initial=0))
+        else:
+            pairs.sort()
+            cuts = ranges.cuts_of_one_type(pairs)
+            if cuts is None:
+                yield from written_in_order(self._as_lists(), ranges)
+                return
+            ends = cuts
+        hashes = fingerprint_of((pairs[0],))  # as of all keys of their type
+        for partition, (first, last) in enumerate(pairwise(ends)):
+            for body, count in self._pickled(first, last):
+                head = partition, count, count, hashes
+                yield partition, with_header(*head, body), count
+
+    def _pickled(self, first: int, last: int) -> Iterator[tuple[bytes, int]]:
+        while first < last:
+            most = min(last - first, VALUES_MAX)
+            body, count = self._pairs.pickled(first, most, PIECE_BYTES)
+            yield body, count
+            first += count
+
+    def tabled(self) -> GroupTable | None:
+        """A copy as a table, if keys are str and repeat."""
+        if not self._pairs or type(self._pairs[0]) is not str or are_mostly_different(self._pairs):
+            return None
+        table = GroupTable()
+        for body, _ in self._pickled(0, len(self)):
+            keys, _, values = Segment.packed(body).lists
+            if table.add(list(zip(keys, values, strict=True))) is not None:
+                return None
+        return table
+
+    def _as_lists(self) -> Pairs:
+        pairs = Pairs()
+        for body, _ in self._pickled(0, len(self)):
+            pairs.take(Segment.packed(body))
+        return pairs
+
+    def segment(self) -> Segment:
+        pairs = self._as_lists()
+        return Segment(pairs.keys, None, pairs.values)
+
+    def take(self, segment: Segment) -> bool:
+        """Add the pairs of a segment without copying them. Returns False, and adds nothing, if they
+        have other keys or values."""
+        return self._pairs.take(segment.body)
+
+    def grouped(
+        self, *, in_order: bool
+    ) -> Iterator[tuple[int, int, list[Any], list[list[Any]]]] | None:
+        """Group the pairs by key, sorted or in order of arrival.
+
+        Yields the number of all keys, the number of earlier ones, some keys, and their lists of
+        values. Returns None if one key has too many values.
+        """
+        count, most_values = self._pairs.group(in_order)
+        return None if most_values > GROUP_VALUES_MAX else self._groups(count)
+
+    def _groups(self, count: int) -> Iterator[tuple[int, int, list[Any], list[list[Any]]]]:
+        done = 0
+        while done < count:
+            keys, lists = self._pairs.groups(
+                done, min(KEYS_AT_A_TIME, count - done), VALUES_AT_A_TIME
+            )
+            yield count, done, keys, lists
+            done += len(keys)
+
+
+def moved(table: SumTable) -> dict[Any, int]:
+    """Convert a table to a dict."""
+    sums: dict[Any, int] = {}
+    for _, segment in table.segments():
+        sums.update(zip(segment.keys, segment.values, strict=True))
+    return sums
+
+
+class Totals:
+    """Adds up the sums of map tasks for the keys of one partition.
+
+    Args:
+        tabled: whether to use a table, as long as it accepts all keys.
+
+    Attributes:
+        table: the table with all sums, or None if they are in a dict.
+    """
+
+    def __init__(self, *, tabled: bool) -> None:
+        self.table = SumTable() if tabled and compiled is not None else None
+        self._sums: dict[Any, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._sums if self.table is None else self.table)
+
+    def add(self, segment: Segment) -> Segment | None:
+        """Add a segment's values. Returns the rest of the segment if it has values that are not
+        ints, or several for a key, or if the table should not grow further."""
+        if self.table is not None:
+            done = self.table.merge(segment.body)
+            if done is None:
+                return None
+            keys, counts, values = segment.lists
+            if counts is not None:
+                return segment
+            done = done or self.table.add(list(zip(keys, values, strict=True)))
+            if done is None:
+                return None
+            segment = Segment(keys[done:], None, values[done:])
+            if len(self.table) > KEYS_MOVED_MAX:
+                return segment
+            self._sums, self.table = moved(self.table), None
+        return None if _added(self._sums, segment) else segment
+
+    def as_dict(self) -> dict[Any, int]:
+        return self._sums if self.table is None else moved(self.table)
+
+    def segments(self) -> Iterator[tuple[int, Segment]]:
+        """Take the sums out, as segments, each with its length in bytes."""
+        if self.table is not None:
+            left = [*self.table.segments()]
+            self.table.clear()
+            left.reverse()
+            while left:  # and free each
+                yield left.pop()
+        elif self._sums:
+            yield 0, Segment(list(self._sums), None, list(self._sums.values()))
+
+
+def _added(sums: dict[Any, int], segment: Segment) -> bool:
+    """Add a segment's values to the sums. Returns False and changes nothing if they are not ints,
+    or if a key has several."""
+    keys, counts, values = segment.lists
+    if counts is not None or not are_plain(keys) or not _INT.issuperset(map(type, values)):
+        return False
+    if not sums:
+        sums.update(zip(keys, values, strict=True))
+        if len(sums) == len(keys):
+            return True
+        sums.clear()  # some keys occur several times
+    get = sums.get
+    for key, value in zip(keys, values, strict=True):
+        sums[key] = get(key, 0) + value
+    return True

@@ -1,0 +1,264 @@
+"""Lets a slow map task give its remaining records to other workers."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from operator import length_hint
+from typing import Any
+
+from map_reduce.execution.batches import Batch
+from map_reduce.execution.shuffle.memory import Pace
+from map_reduce.messages.work import (
+    Rest,
+)
+from map_reduce.tuples import NamedTuple
+
+# ----------------------------------------------------------------------
+# Tracks which records of its split an attempt maps, and gives some back for other attempts.
+#
+# The mapping thread takes records from an iterator in C. If the records are slow
+# (``jobs/scheduler.py``), the watching thread can *give back* those that have not begun: it
+# takes all that are left from the same iterator, in one call into C code that nothing can
+# interrupt. So each record is taken by exactly one of the two threads, and the records given back
+# are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock
+# guards all other shared data; it is taken once for each stretch of records.
+#
+# **No slow record is mapped twice.** An attempt starts in the fastest way, for example by adding up
+# ints (``execution/map/collectors.py``). If a float comes, it starts over in the ordinary way. That costs almost
+# nothing if a record takes microseconds, but doubles the time of a simulation. So the pairs of the
+# first records are remembered, and of more records as long as these are slow
+# (:class:`Remembering`).
+
+
+class _Read(NamedTuple):
+    """The position in the split of a batch as it was read."""
+
+    number: int  # of its first record
+    records: int
+    bytes_before: int
+    bytes_in: int
+
+    def bytes_at(self, at: int) -> int:
+        """The bytes of the split before this record. All records count as equally long."""
+        size = self.bytes_in - self.bytes_before
+        return self.bytes_before + size * at // max(1, self.records)
+
+
+class RecordRange(NamedTuple):
+    """Neighbouring records to map. ``batch`` has the records from number ``start`` of the batch
+    that was read up to ``end``, or some of these."""
+
+    batch: Batch
+    start: int
+    end: int
+    read: _Read
+
+    @property
+    def number(self) -> int:
+        """The number of the first record in the split."""
+        return self.read.number + self.start
+
+
+class Remainder:
+    """The rest of a stretch: records still to be taken, and those given back."""
+
+    __slots__ = ("given_back", "values")
+
+    def __init__(self, values: Iterator[Any]) -> None:
+        self.values = values
+        self.given_back = 0
+
+    def __length_hint__(self) -> int:
+        return self.given_back + length_hint(self.values)
+
+
+NOTHING_LEFT = Remainder(iter([]))
+
+LOOK_AFTER_S = 0.02
+"""An attempt that has mapped for less time cannot be judged yet."""
+
+STUCK_S = 0.1
+"""A record that takes longer is heavy, even after many light ones."""
+
+REST_S_MIN = 0.05
+"""Less work than this is not worth giving to another worker."""
+
+
+def is_heavy(
+    spent_s: float, begun: int, left: float, patience_s: float, at_hand_s: float = 0.0
+) -> bool:
+    """Whether an attempt should give back the records that it has not begun.
+
+    Args:
+        spent_s: since it began the first one.
+        begun: records that it has begun.
+        left: remaining records, as far as known.
+        patience_s: for a record; infinite if the attempt must keep them all.
+        at_hand_s: since it began the last one.
+    """
+    if not begun or not left or spent_s < LOOK_AFTER_S:
+        return False
+    record_s = spent_s / begun
+    if at_hand_s >= STUCK_S:
+        record_s = max(record_s, at_hand_s)
+    return record_s > patience_s and left * record_s >= REST_S_MIN
+
+
+class Extent:
+    """The records first … last - 1 of a split, or all from the first on.
+
+    Args:
+        patience_s: the average time for a record; slower ones are given back.
+        size_bytes: the size of the split.
+    """
+
+    def __init__(
+        self,
+        first: int = 0,
+        last: int | None = None,
+        patience_s: float = math.inf,
+        size_bytes: int = 0,
+    ) -> None:
+        self.rest: Rest | None = None  # what was given back
+        self._first = first
+        self._last = last
+        self._patience_s = patience_s
+        self._size_bytes = size_bytes
+        self._lock = threading.Lock()
+        self._made_s = time.monotonic()
+        self._first_bytes = 0  # of the split, before the first record
+        self._part: RecordRange | None = None  # the part that is being mapped
+        self._left = NOTHING_LEFT  # its remaining records
+        self._began_s = 0.0  # when its first record began
+        self._since_s: float | None = None  # since when it is mapped; None while more is read
+        self._spent_s = 0.0  # time spent on mapping before that
+        self._seen = 0, 0.0  # records begun at the last look, and since when
+
+    # ------------------------------------------------------------------ the thread that maps
+
+    def parts(self, batches: Iterator[Batch], pace: Pace | None = None) -> Iterator[RecordRange]:
+        """Yield the extent's records, for a first or later pass over the split.
+
+        Args:
+            pace: gives the most records of each part when it begins.
+        """
+        self.close()
+        number = bytes_in = 0
+        for batch in batches:
+            if self._last is not None and number >= self._last:
+                return  # one batch late, so that the reader of the batches also sees their end
+            read = _Read(number, len(batch.values), bytes_in, batch.bytes_in)
+            number, bytes_in = number + read.records, batch.bytes_in
+            start = max(0, self._first - read.number)
+            end = (
+                read.records if self._last is None else min(read.records, self._last - read.number)
+            )
+            if 0 < start <= end:
+                self._first_bytes = read.bytes_at(start)
+            while start < end:
+                cut = end if pace is None else min(end, start + pace.now)
+                yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
+                start = cut
+
+    def _cut(self, batch: Batch, read: _Read, start: int, end: int) -> Batch:
+        if (start, end) == (0, read.records) and not self._first_bytes:
+            return batch
+        some = slice(start, end)
+        positions, keys, values = batch.positions[some], batch.keys[some], batch.values[some]
+        bytes_in = read.bytes_at(end) - self._first_bytes
+        told = batch.path, batch.number, batch.unit
+        return Batch(positions, keys, values, bytes_in, *told)
+
+    def enter(self, part: RecordRange, left: Remainder) -> bool:
+        """Start these records. Returns False if they were given back while they were read."""
+        with self._lock:
+            if self._last is not None and part.number >= self._last:
+                return False
+            self._since_s = time.monotonic()
+            if self._part is None:
+                self._began_s, self._spent_s = self._since_s, 0.0
+            self._part, self._left = part, left
+            self._seen = -1, 0.0
+            return True
+
+    def position(self) -> int:
+        """The position of the last record taken, in the current part."""
+        with self._lock:
+            part = self._part
+            return 0 if part is None else len(part.batch.values) - length_hint(self._left) - 1
+
+    def leave(self) -> tuple[int, int]:
+        """End the part. Returns how many of its records were given back, and the bytes read up to
+        there."""
+        with self._lock:
+            part, given_back = self._part, self._left.given_back
+            assert part is not None
+            assert self._since_s is not None
+            self._spent_s += time.monotonic() - self._since_s
+            self._since_s = None
+            end = part.start + len(part.batch.values) - given_back
+            return given_back, part.read.bytes_at(end) - self._first_bytes
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Inside the ``with`` block, time counts for no record, and nothing is given back."""
+        with self._lock:
+            maps = self._since_s is not None
+            if self._since_s is not None:
+                self._spent_s += time.monotonic() - self._since_s
+                self._since_s = None
+        try:
+            yield
+        finally:
+            with self._lock:
+                if maps:
+                    self._since_s = time.monotonic()
+                    self._seen = -1, 0.0
+
+    def close(self) -> None:
+        """Note that nothing is being mapped, so that nothing can be given back."""
+        with self._lock:
+            self._part = self._since_s = None
+
+    # ------------------------------------------------------------------ the thread that watches
+
+    def give_back(self, now_s: float) -> Rest | None:
+        """Give back the records that have not begun, if that is worthwhile. Returns them.
+
+        Never does so while more is read, however long that takes: others would have to read it too.
+        """
+        with self._lock:
+            part = self._part
+            if part is None or self._since_s is None:
+                return None
+            read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
+            begun = read.number + taken - self._first
+            end = part.end if self._last is None else min(part.end, self._last - read.number)
+            left = end - taken + self._unread(read)
+            if self._seen[0] != begun:
+                self._seen = begun, now_s
+            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._seen[1]
+            if not is_heavy(spent_s, begun, left, self._patience_s, at_hand_s):
+                return None
+            self._left.given_back += len(list(self._left.values))  # in one C call: see above
+            taken = part.start + len(part.batch.values) - self._left.given_back
+            self._last = read.number + taken
+            self.rest = Rest(
+                first=self._last,
+                known=read.number + part.end,
+                kept_bytes=read.bytes_at(taken) - self._first_bytes,
+                record_s=spent_s / begun,
+                read_s=max(0.0, self._began_s - self._made_s),
+            )
+            return self.rest
+
+    def _unread(self, read: _Read) -> float:
+        """About how many unread records follow within the extent."""
+        if self._last is not None or not read.bytes_in:
+            return 0.0
+        each_bytes = read.bytes_in / (read.number + read.records)
+        return max(0, self._size_bytes - read.bytes_in) / each_bytes

@@ -1,0 +1,30 @@
+"""Describes the local files that hold the input of an attempt."""
+
+from pathlib import Path
+
+from map_reduce.tuples import NamedTuple
+
+SMALL_BYTES_MAX = 64 << 10
+"""The limit for a small map output."""
+
+
+class LocalSource(NamedTuple):
+    """A map task's output for this reduce task: bytes of a local file."""
+
+    path: Path
+    offset: int
+    length_bytes: int
+
+
+class LocalInput(NamedTuple):
+    """The local files with an attempt's fetched input.
+
+    ``functions`` is None if they are inline in the message. ``split`` is the file of a block split,
+    and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
+    whether anybody will check the digest of the attempt's results.
+    """
+
+    functions: Path | None = None
+    split: Path | None = None
+    sources: tuple[LocalSource, ...] = ()
+    digests: bool = True

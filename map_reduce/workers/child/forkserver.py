@@ -1,0 +1,360 @@
+"""Runs the template: a process that imports what a worker needs, and forks workers on request.
+
+``workers/pool/spawner.py`` explains the purpose and draws the messages. The template has one thread and
+runs no user code. Otherwise its forks would inherit locks that are never released, and other
+leftovers. So it counts its threads before each fork, and ends if it has more than one.
+
+An ended worker stays a zombie until its group is killed and it is reaped, in one step. So its
+number cannot belong to another process while it is used.
+
+**Packages are imported ahead.** Each job has processes of its own, and importing pandas or torch
+takes seconds of processor time in each of them. So once two jobs have needed the same packages,
+another template imports them, and the processes of further such jobs are its forks. Only packages
+that the script itself has imported count, and no module of the user: a job finds nothing that it
+would not find in the script. On a cluster, the scripts of these jobs must have imported the same
+packages, and set the same environment variables, which packages can read on import.
+
+A fork copies one thread only, and others could hold a lock that is then never released. Numeric
+libraries start threads when they are imported, but end them before each fork. If other threads are
+left after one, the template is not used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import os
+import select
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NoReturn
+
+import msgspec
+
+from map_reduce.util.environment import set_variables
+from map_reduce.util.machine import MemoryRoom, memory_of
+from map_reduce.workers.child.worker import LaunchOptions, die_with, rehearse, work
+from map_reduce.workers.launch import (
+    BORN,
+    DESCRIPTORS_PER_FORK,
+    ENDED,
+    EXIT_NOT_ALONE,
+    EXIT_NOT_BORN,
+    FORK,
+    GREEDY,
+    ORDERS_BYTES_MAX,
+    SAID_BYTES_MAX,
+    SERVING,
+    signal_group,
+)
+from map_reduce.workers.memory_limits import Warden, greediest_of
+from map_reduce.workers.sockets import Socket, receive_descriptors
+
+FORK_WELL = frozenset({"jemalloc_bg_thd"})
+"""Names of threads whose library prepares for forks, and starts them again if needed."""
+
+_generators: list[Any] = []
+"""Random generators that packages have made without a seed."""
+
+
+def import_ahead(names: Sequence[str]) -> None:
+    """Import these modules, as far as possible, and let their threads end."""
+    import random  # late: most templates import no packages
+
+    seed: Any = random.Random.seed
+
+    def noted(generator: Any, a: Any = None, *more: Any) -> None:
+        if a is None:
+            _generators.append(generator)
+        seed(generator, a, *more)
+
+    random.Random.seed = noted  # type: ignore[method-assign, assignment]
+    try:
+        for name in names:
+            try:
+                importlib.import_module(name)
+            except (Exception, SystemExit):  # noqa: BLE001, S112  the job will get the same error
+                continue
+    finally:
+        random.Random.seed = seed  # type: ignore[method-assign]
+    if not (pid := os.fork()):
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+
+def is_alone() -> bool:
+    """Whether a fork of this process is as good as new: no thread is left that it would miss."""
+    threads = os.listdir("/proc/self/task")
+    if len(threads) == 1:
+        return True
+    main = str(os.getpid())
+    return all(thread == main or _name_of_thread(thread) in FORK_WELL for thread in threads)
+
+
+def _name_of_thread(thread: str) -> str:
+    try:
+        with open(f"/proc/self/task/{thread}/comm") as file:
+            return file.read().strip()
+    except FileNotFoundError:  # it has just ended
+        return ""
+
+
+def draw_anew() -> None:
+    """In a fork: give the packages' random generators new seeds, as after an import."""
+    for generator in _generators:
+        generator.seed()
+    if (of_numpy := sys.modules.get("numpy.random")) is not None:
+        of_numpy.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()
+
+
+# ------------------------------------------------------------------ the process
+
+
+IDLE_MS = 5
+"""After this time without a request there is time to rehearse."""
+
+REHEARSALS = 8
+
+REHEARSE_AFTER = 16
+"""After so many workers have ended. Rehearsals take the time that about five later workers save,
+and most scripts have only a few jobs."""
+
+FORK_PAUSE_S = 0.5
+"""While memory is short, workers are started at this interval: one after another, but all before
+their pool gives them up."""
+
+
+class _Worker:
+    """A forked worker, until it is reaped and its slot has closed its handle."""
+
+    def __init__(self, pid: int, handle: Socket) -> None:
+        self.handle = handle
+        self.greedy: tuple[int, ...] = ()
+        self._pid = pid  # 0 once it is reaped
+
+    @property
+    def pid(self) -> int:
+        return self._pid
+
+    def tell(self, what: bytes, *numbers: int) -> None:
+        with contextlib.suppress(OSError):  # its slot no longer listens
+            self.handle.send(what + b" ".join(b"%d" % number for number in numbers))
+
+    def is_wanted(self) -> bool:
+        """Whether its slot still holds the other end. Reads and drops its messages."""
+        while True:
+            try:
+                if not self.handle.recv(SAID_BYTES_MAX):
+                    return False
+            except BlockingIOError:
+                return True
+            except OSError:
+                return False
+
+    def signal(self, number: int) -> None:
+        if self._pid:
+            with contextlib.suppress(ProcessLookupError):  # just forked, it has no group yet
+                os.killpg(self._pid, number)
+
+    def end_for_memory(self, used_mb: int, limit_mb: int) -> None:
+        self.greedy = used_mb, limit_mb
+        self.kill()
+        self.tell(GREEDY, *self.greedy)
+
+    def kill(self) -> None:
+        if self._pid:
+            signal_group(self._pid)
+            os.kill(self._pid, signal.SIGKILL)  # just forked, it may not have its own group yet
+
+    def reap(self) -> bool:
+        """Reap the worker if it has ended, and tell its slot how. Returns whether it has ended."""
+        if os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is None:
+            return False
+        self.kill()
+        _, status = os.waitpid(self._pid, 0)
+        self._pid = 0
+        self.tell(ENDED, os.waitstatus_to_exitcode(status))
+        return True
+
+
+class TemplateProcess:
+    """The work of a template after it has imported everything."""
+
+    def __init__(
+        self,
+        requests: Socket,
+        lifeline: int,
+        orders: LaunchOptions,
+        *,
+        has_packages: bool = False,
+    ) -> None:
+        self._requests = requests
+        self._has_packages = has_packages
+        self._lifeline = lifeline
+        self._orders = orders
+        self._living: set[_Worker] = set()
+        greediest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
+        self._warden = Warden(MemoryRoom(), greediest=greediest)
+        self._forked_s = 0.0
+        self._reaped = 0
+        self._has_rehearsed = False
+        self._by_handle: dict[int, _Worker] = {}  # until their slots close the handles
+        self._poller = select.poll()
+        self._hear, self._ring = os.pipe()  # the kernel writes to it when a child has ended
+        for end in (self._hear, self._ring):
+            os.set_blocking(end, False)
+
+    def serve(self) -> None:
+        """Handle requests until the node closes its end."""
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        # The node's program may have blocked the signal, and that is inherited.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+        signal.set_wakeup_fd(self._ring, warn_on_full_buffer=False)
+        for end in (self._hear, self._requests.fileno()):
+            self._poller.register(end, select.POLLIN)
+        gc.freeze()  # otherwise garbage collection in a worker would copy every page
+        self._requests.send(SERVING)
+        while True:
+            self._poller.modify(self._requests, select.POLLIN if self._may_fork() else 0)
+            ready = {number for number, _ in self._poller.poll(self._wait_ms())}
+            self._warden.look(self._living)
+            if not ready and self._should_rehearse():
+                self._rehearse()
+            if self._hear in ready:
+                os.read(self._hear, 1 << 12)
+                self._reap()
+            for number in ready & self._by_handle.keys():
+                self._hear_of(self._by_handle[number])
+            if self._requests.fileno() in ready and not self._take_request():
+                return
+
+    def _wait_ms(self) -> float | None:
+        waits: list[float] = [IDLE_MS] if self._should_rehearse() else []
+        if self._living and (wait_s := self._warden.wait_s) is not None:
+            waits.append(1000 * wait_s)
+        return min(waits, default=None)
+
+    def _may_fork(self) -> bool:
+        """Whether to start a worker if one is requested: it would use memory."""
+        if not self._living or not self._warden.is_short:
+            return True
+        return time.monotonic() - self._forked_s > FORK_PAUSE_S
+
+    def _should_rehearse(self) -> bool:
+        return self._reaped >= REHEARSE_AFTER and not self._has_rehearsed
+
+    def _rehearse(self) -> None:
+        """Run rehearsals here, so that later workers start with what the interpreter learns from
+        them; and import what only some jobs need."""
+        importlib.import_module("map_reduce.pickling.exceptions")
+        for _ in range(REHEARSALS):
+            rehearse()
+        gc.freeze()
+        self._has_rehearsed = True
+
+    def _take_request(self) -> bool:
+        """Fork a worker if one is requested. Returns False if the node has closed its end."""
+        said, given = receive_descriptors(self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK)
+        if said != FORK:
+            return False
+        if len(os.listdir("/proc/self/task")) > 1:
+            _end_unless_alone()
+        handle = Socket(fileno=given[0])
+        handle.setblocking(False)
+        if not _hears_nothing(handle) or not self._fork(handle, *given[1:]):
+            handle.close()
+        for descriptor in given[1:]:
+            os.close(descriptor)
+        return True
+
+    def _fork(self, handle: Socket, connection: int, lifeline: int, errors: int) -> bool:
+        try:
+            pid = os.fork()
+        except OSError as error:
+            os.write(errors, f"cannot fork: {error.strerror}".encode())
+            return False
+        if not pid:
+            self._be_a_worker(handle, connection, lifeline, errors)
+        self._forked_s = time.monotonic()
+        worker = _Worker(pid, handle)
+        worker.tell(BORN, pid)
+        self._living.add(worker)
+        self._by_handle[handle.fileno()] = worker
+        self._poller.register(handle, select.POLLIN)
+        return True
+
+    def _be_a_worker(self, handle: Socket, connection: int, lifeline: int, errors: int) -> NoReturn:
+        """In the fork: close everything of the template, and start as a worker."""
+        try:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            os.setsid()
+            os.dup2(errors, 1)
+            os.dup2(errors, 2)
+            os.close(errors)
+            for own in (self._hear, self._ring, self._lifeline):
+                os.close(own)
+            others = [worker.handle for worker in self._by_handle.values()]
+            for mine in (self._requests, handle, *others):
+                mine.close()
+            if self._has_packages:
+                draw_anew()
+            work(connection, lifeline, self._orders)
+        except BaseException:  # noqa: BLE001  it must not continue as the template
+            sys.excepthook(*sys.exc_info())
+        finally:
+            os._exit(EXIT_NOT_BORN)
+
+    def _hear_of(self, worker: _Worker) -> None:
+        """Kill the worker: its slot has asked for that, or has closed the handle."""
+        worker.kill()
+        if not worker.is_wanted():
+            self._poller.unregister(worker.handle)
+            del self._by_handle[worker.handle.fileno()]
+            worker.handle.close()
+
+    def _reap(self) -> None:
+        for worker in [*self._living]:
+            if worker.reap():
+                self._living.discard(worker)
+                self._reaped += 1
+
+
+def _hears_nothing(handle: Socket) -> bool:
+    """Whether neither "kill" nor the end has come before the worker exists."""
+    try:
+        handle.recv(SAID_BYTES_MAX)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return False
+    return False
+
+
+def _end_unless_alone() -> None:
+    if not is_alone():
+        print("it has started threads", file=sys.stderr)
+        os._exit(EXIT_NOT_ALONE)
+
+
+def main() -> None:
+    """Start the template. ``workers/launch.py`` passes the arguments."""
+    requests, lifeline = map(int, sys.argv[1:])
+    die_with(lifeline)
+    sock = Socket(fileno=requests)
+    told = sock.recv(ORDERS_BYTES_MAX).decode()
+    if not told:
+        return  # the node has closed its end
+    orders, variables, packages = told.split("\0")
+    if packages:
+        set_variables(msgspec.json.decode(variables), whole=False)
+        import_ahead(packages.split())
+        _end_unless_alone()
+    options = LaunchOptions.read(orders.split("\n"))
+    TemplateProcess(sock, lifeline, options, has_packages=bool(packages)).serve()

@@ -1,0 +1,530 @@
+"""Runs a worker process: attempts of one job, one after another, until its node ends it.
+
+It has two threads. The main thread runs user code, as in a script. The watcher reads the node's
+socket and reports the progress of the running attempt. When the node ends, the kernel closes the
+socket, and the watcher kills the process group with all user code. User code that never releases
+the interpreter lock (a long regular expression) would stop the watcher. So on Linux, the kernel
+also kills the group by itself (see :func:`die_with`).
+
+The process never ends by itself: the node kills it. Exit handlers of user code do not run.
+
+This module is imported at every start of a process, so it imports little.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import gc
+import os
+import pickle
+import select
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import NoReturn
+
+import msgspec
+
+from map_reduce.errors import ProtocolError
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.failures import sendable
+from map_reduce.execution.functions import LoadedFunctions, load_functions, start_job
+from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Watch
+from map_reduce.execution.progress import Tracker
+from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
+from map_reduce.execution.work_stealing import LOOK_AFTER_S
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.work import (
+    AttemptId,
+    Failed,
+    Functions,
+    InlineItems,
+    MapOutput,
+    Outcome,
+    ReduceOutput,
+    Rest,
+    Sampled,
+    StartAttempt,
+    WholeWork,
+)
+from map_reduce.pickling import HERE, arrival
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
+from map_reduce.util.native import compiled
+from map_reduce.workers import stream_pipes
+from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker
+from map_reduce.workers.crashes import Note, Noted, escaped
+from map_reduce.workers.launch import EXIT_CONNECTION_CLOSED, Limits, confine
+from map_reduce.workers.memory_limits import MemoryBound, lower_of, oom_score_of_workers
+from map_reduce.workers.protocol import (
+    REPORT_INTERVAL_S,
+    Ended,
+    FromWorker,
+    GaveBack,
+    Imported,
+    Ready,
+    Recall,
+    Recalled,
+    Report,
+    Run,
+    ToWorker,
+    framed,
+    note_in,
+    output_in,
+    worker_side,
+)
+from map_reduce.workers.sockets import Socket
+
+FIRST_LOOK_S = 1.5 * LOOK_AFTER_S
+"""The watcher first looks at an attempt this long after it has heard of it."""
+
+REHEARSE_AFTER_S = 0.01
+"""If no attempt comes within this time after the start, no job is waiting for the process."""
+
+FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
+"""How much freed memory a process keeps for later: up to this, and up to this part of what it can
+use."""
+
+LONG_IMPORT_S = 0.05
+"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the
+node is told which modules they were."""
+
+_READER = worker_side()
+"""Created at import, and so in the template, for all worker processes."""
+
+
+class NodeConnection:
+    """The worker's end of the socket. User code can close it or fork with it."""
+
+    def __init__(self, sock: Socket) -> None:
+        self.socket = sock
+        self._number = sock.fileno()
+        self._identity = identity_of(self._number)
+        self._lock = threading.Lock()
+        # A forked child of user code must not keep the connection open after this process has died.
+        os.register_at_fork(after_in_child=sock.close)
+
+    def check(self) -> None:
+        """End the process if user code has closed the socket's descriptor.
+
+        That is also the case in a forked child that returns from user code.
+        """
+        if identity_of(self._number) != self._identity:
+            os._exit(EXIT_CONNECTION_CLOSED)
+
+    def send(self, message: FromWorker) -> None:
+        self.check()
+        with self._lock:
+            try:
+                self.socket.sendall(framed(message))
+            except OSError:
+                end_group()  # the node is gone
+
+
+class WorkerProcess:
+    """The work of a worker process, once it has its connection."""
+
+    def __init__(self, connection: NodeConnection, node: str, limits: Limits) -> None:
+        self._connection = connection
+        self._node = node
+        self._limits = limits
+        self._functions: LoadedFunctions | None = None
+        self._inbox: SimpleQueue[list[Run]] = SimpleQueue()
+        # Attempts that came and have not begun, each in its own list. A thread that pops it from
+        # the list, to begin it or to give it back, owns it. An attempt that was given back can come
+        # again, in another list: the old entry must not start it.
+        self._waiting: dict[int, list[Run]] = {}
+        self._running: Run | None = None
+        self._tracker = Tracker()
+        self._watch = Watch(0.0)
+        self._bound = MemoryBound(0)
+        self._main = threading.get_ident()
+        self._output = OutputMarker()
+        self._stdout_bytes_at_load = 0
+
+    def serve(self) -> NoReturn:
+        """Run attempts. Does not return."""
+        # A third of the cost of threading.Thread, and user code does not see the thread.
+        _thread.start_new_thread(self._keep_watch, ())
+        self._connection.send(Ready())
+        first: list[Run] = []
+        leftovers: Leftovers | None = None
+        try:
+            first = self._inbox.get(timeout=REHEARSE_AFTER_S)
+        except Empty:
+            if not machine_is_busy():
+                rehearse()
+        while True:
+            run, first = _taken(first or self._inbox.get()), []
+            if run is None:
+                continue
+            if leftovers is None:
+                pickled = run.local.functions or run.order.functions.inline
+                self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
+                leftovers = Leftovers()
+            # So that no report mixes this attempt with the previous one.
+            profile = Profile() if run.order.profile else None
+            self._tracker, self._watch = Tracker(), Watch(time.monotonic(), profile)
+            self._running = run  # first this, so that the watcher sees it in one of the two
+            del self._waiting[run.number]
+            if self._run(run, leftovers):
+                break
+        while True:  # later attempts must not begin here; the node will end the process
+            self._inbox.get()
+
+    # -------------------------------------------------------------- the main thread
+
+    def _run(self, run: Run, leftovers: Leftovers) -> str:
+        """Run an attempt. Returns why this process must not be used again, or ""."""
+        cpu_s, began_s = time.process_time(), time.monotonic()
+        tracker, watch = self._tracker, self._watch
+        tracker.begins_anew = partial(self._output.mark, AGAIN)
+        note: Note | None = None
+        small = bytearray()
+        mb_max = lower_of(run.order.memory_mb_max, self._limits.memory_mb_max)
+        try:
+            if run.order.careful:
+                note = Note(note_in(run.folder, run.number))
+                tracker.note = _writing(note)
+            order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
+            self._bound = MemoryBound(mb_max)
+            bound = bound_of(mb_max, self._limits.slots)
+            with self._bound:
+                if self._functions is None:
+                    if compiled is not None:
+                        compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
+                        compiled.use_huge_pages(True)
+                    self._output.mark(LOADS)
+                    known = len(sys.modules)
+                    try:
+                        self._functions = start_job(order, run.local.functions)
+                    finally:
+                        self._output.mark(LOADED)
+                        self._stdout_bytes_at_load = self._output.stdout_bytes
+                    if time.process_time() - cpu_s > LONG_IMPORT_S:
+                        self._connection.send(Imported(*arrival.imported(known)))
+                gauge = MemoryGauge(bound)
+                output = output_in(run.folder, run.number)
+                given = order, run.local, output, tracker, self._functions, self._node, gauge
+                if watch.profile is not None:
+                    watch.profile.begin()
+                outcome, path = run_attempt(*given, small)
+        except BaseException as error:  # noqa: BLE001  user code can raise anything
+            outcome, path = escaped(error, run.order.attempt, self._node, mb_max), None
+        self._running = None
+        if note is not None:
+            note.close()
+        cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
+        outcome = _with_times(outcome, cpu_s, wall_s, watch)
+        recycle = _flush() or leftovers.in_the_way() or self._mistrusted(outcome)
+        self._output.warn_of_overwriting()
+        written = self._output.position()
+        try:
+            made = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
+            ended = Ended(run.number, outcome, path is not None, recycle, made, written)
+            self._connection.send(ended)
+        except ProtocolError as error:
+            failed = escaped(error, run.order.attempt, self._node)
+            self._connection.send(Ended(run.number, failed, False, recycle, None, written))
+        return recycle
+
+    def _mistrusted(self, outcome: Outcome) -> str:
+        """Why the next attempt must run in another process, or ""."""
+        if self._functions is None:
+            return "the functions of its job could not be loaded"
+        if isinstance(outcome, Failed) and outcome.retry:
+            return (
+                f"an attempt failed in it ({outcome.failure.kind}), and the next attempt needs a "
+                "new process"
+            )
+        if isinstance(outcome, Sampled) and outcome.cut_short:
+            return "a record of a sample was interrupted in it"
+        return ""
+
+    # -------------------------------------------------------------- the watcher
+
+    def _keep_watch(self) -> None:
+        try:
+            self._listen()
+        finally:
+            end_group()
+
+    def _listen(self) -> None:
+        """Read messages until the node's end is closed."""
+        poller = select.poll()
+        poller.register(self._connection.socket, select.POLLIN)
+        report_s = time.monotonic()  # when the last report was sent or the last message came
+        wait_s = LOOK_INTERVAL_S
+        while True:
+            busy = self._waiting or self._running
+            events = poller.poll(self._bound.pause_s(wait_s) * 1000 if busy else None)
+            self._bound.look()
+            wait_s = FIRST_LOOK_S if events else LOOK_INTERVAL_S
+            if self._watch.profile is not None:
+                wait_s = PROFILE_INTERVAL_S
+            self._connection.check()
+            now_s = time.monotonic()
+            tracker, run = self._tracker, self._running  # in this order: never the next attempt's
+            if run is not None:
+                self._watch.look(frame_of(self._main), now_s)
+                rest = tracker.extent.give_back(now_s) or self._share(tracker, now_s)
+                if rest is not None:
+                    self._connection.send(GaveBack(run.number, rest))
+            if events:
+                report_s = now_s
+                if not _READER.receive(self._connection.socket):
+                    return
+                for message in _READER.messages():
+                    self._hear(message)
+            elif run is not None and now_s - report_s >= REPORT_INTERVAL_S:
+                report_s = now_s
+                self._connection.send(_report(run, tracker, self._output.position()))
+
+    def _share(self, tracker: Tracker, now_s: float) -> Rest | None:
+        """Ask for the reduce to start over with more tasks, unless the job prints to standard
+        output. Its lines can be results, and other tasks would print them a second time."""
+        prints = self._output.stdout_bytes > self._stdout_bytes_at_load
+        return None if prints else tracker.share(now_s)
+
+    def _hear(self, message: ToWorker) -> None:
+        if isinstance(message, Recall):
+            given_back = _taken(self._waiting.get(message.number, [])) is not None
+            if given_back:
+                del self._waiting[message.number]
+            self._connection.send(Recalled(message.number, given_back))
+        else:
+            self._waiting[message.number] = waiting = [message]
+            self._inbox.put(waiting)
+
+
+def _taken(waiting: list[Run]) -> Run | None:
+    """Take the attempt, unless another thread has taken it."""
+    try:
+        return waiting.pop()
+    except IndexError:
+        return None
+
+
+def _report(run: Run, tracker: Tracker, written: int) -> Report:
+    try:
+        current = sendable(tracker.current)
+    except Exception:  # noqa: BLE001  user code makes the text of a key
+        current = ""
+    return Report(run.number, tracker.records, tracker.bytes_in, current, written)
+
+
+def _writing(note: Note) -> Callable[[str, int, str, str], None]:
+    def write(phase: str, position: int, where: str, record: str) -> None:
+        noted = Noted(phase, position, time.monotonic(), where, record)
+        note.write(noted.text() if phase else "")
+
+    return write
+
+
+def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: Watch) -> Outcome:
+    """Add the time that the attempt took, if the outcome has counts."""
+    if isinstance(outcome, MapOutput | ReduceOutput):
+        counts = msgspec.structs.replace(
+            outcome.counts,
+            user_s=cpu_s,
+            wall_s=wall_s,
+            watched_s=watch.watched_s,
+            in_user_code_s=watch.in_user_code_s,
+        )
+        outcome = msgspec.structs.replace(outcome, counts=counts)
+        if watch.profile is not None:
+            tally = msgspec.structs.replace(outcome.tally, stacks=watch.profile.told())
+            outcome = msgspec.structs.replace(outcome, tally=tally)
+    return outcome
+
+
+def _flush() -> str:
+    """Write out what user code printed, since the process can be killed at any time."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except (AttributeError, OSError, ValueError) as error:
+            return f"its output cannot be written: {error}"
+    return ""
+
+
+# ----------------------------------------------------------------------
+# What a job's tasks leave in the process.
+#
+# The process belongs to the job, so its state stays as the functions leave it, as in a script: they
+# may have set a variable, opened a connection or started a helper, and rely on that. The process is
+# replaced only if it has no standard output any more, or if it has so many open files, threads or
+# children that another thousand tasks could exhaust the machine.
+
+
+FILES_MAX = 100
+"""How many files tasks can leave open in a process."""
+
+THREADS_MAX = 100
+"""How many threads can continue."""
+
+CHILDREN_MAX = 16
+"""How many child processes can continue, or be left without a wait for their end."""
+
+
+class Leftovers:
+    """Compares a process with its state before its job began."""
+
+    def __init__(self) -> None:
+        self._streams = [identity_of(descriptor) for descriptor in range(3)]
+        self._descriptor = _lowest_free_descriptor()
+
+    def in_the_way(self) -> str:
+        """Why the process must be replaced, or "". Called between two tasks."""
+        signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
+        if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
+            return "standard input, output or error was closed or replaced"
+        if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
+            return f"more than {FILES_MAX} files were left open"
+        if threading.active_count() > THREADS_MAX:
+            return f"more than {THREADS_MAX} threads are still running"
+        if _children() > CHILDREN_MAX:
+            return f"more than {CHILDREN_MAX} child processes are still running"
+        return ""
+
+
+def _children() -> int:
+    """The number of child processes, including ended ones that the code that started them has not
+    waited for. 0 if the system does not tell."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+    except (ChildProcessError, AttributeError):  # none, as in most cases; or macOS
+        return 0
+    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
+    return sum(len(children.read_text().split()) for children in lists)
+
+
+def _lowest_free_descriptor() -> int:
+    try:
+        probe = os.dup(2)  # opening a file would take three times as long
+    except OSError:
+        return 1 << 30  # none is free, or user code has closed this one
+    os.close(probe)
+    return probe
+
+
+def identity_of(descriptor: int) -> tuple[int, int] | None:
+    """The device and inode of the file, or None if the descriptor is closed."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+# ----------------------------------------------------------------------
+# A small attempt, which runs while the process waits for its job.
+#
+# A forked process shares its memory with the template until it writes to it, and the first write to
+# each page costs some microseconds. A first attempt writes to hundreds of pages, most of them with
+# code and data of this library. After a rehearsal, the job's first attempt takes a third of the
+# time. But a rehearsal takes longer than it saves, so there is none while all processors are at
+# work. The template also runs rehearsals when it has time.
+
+
+_ITEMS = ["to be", "or not to be"]
+_NOWHERE = Path(os.devnull)  # small results are sent in the outcome
+
+
+def words_of(index: int, item: str) -> list[tuple[str, int]]:
+    return [(word, 1) for word in item.split()]
+
+
+def sum_of(word: str, ones: list[int]) -> int:
+    return sum(ones)
+
+
+def rehearse() -> None:
+    """Load functions and run them, as for a job."""
+    arrival.rehearse()
+    pickled = pickle.dumps((words_of, sum_of, None))
+    order = StartAttempt(
+        attempt=AttemptId("rehearsal", "whole", 0, 0),
+        epoch=0,
+        master=Address("127.0.0.1", 1),
+        functions=Functions(pickled, None, b""),
+        work=WholeWork(InlineItems(pickle.dumps(_ITEMS), len(_ITEMS), 0, False)),
+        timeout_s=1.0,
+        careful=False,
+    )
+    reader = worker_side()
+    reader.take(framed(Run(0, order, LocalInput(), _NOWHERE.parent)))
+    for run in reader.messages():
+        assert isinstance(run, Run)
+        functions = load_functions(run.order.functions.inline)
+        outcome, _ = run_attempt(run.order, run.local, _NOWHERE, Tracker(), functions, "")
+        framed(Ended(run.number, outcome, output=False, recycle=""))
+
+
+# ----------------------------------------------------------------------
+# The start and the end of the process.
+
+
+def end_group() -> None:
+    """Kill this process and all others in its group."""
+    os.killpg(os.getpgrp(), signal.SIGKILL)
+
+
+def die_with(lifeline: int) -> None:
+    """Make the kernel kill this process group when the node, the only writer of this pipe, is gone.
+    Nothing is ever written to it."""
+    signal_at_end(lifeline, signal.SIGKILL, -os.getpgrp())
+
+
+def _volunteer() -> None:
+    """Make the kernel end this process before its node when memory runs out."""
+    with contextlib.suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
+        score = b"%d" % oom_score_of_workers()
+        file = os.open("/proc/self/oom_score_adj", os.O_WRONLY)
+        try:
+            os.write(file, score)
+        finally:
+            os.close(file)
+
+
+class LaunchOptions(NamedTuple):
+    """The command line of a pool's worker processes, as written by ``workers/launch.py``."""
+
+    node: str
+    niceness: int
+    limits: Limits
+
+    @classmethod
+    def read(cls, arguments: Sequence[str]) -> LaunchOptions:
+        node, niceness, *limits = arguments
+        return cls(node, int(niceness), Limits(*map(int, limits)))
+
+
+def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
+    """Run as a worker process for the node at the other end of these two."""
+    HERE.be_a_worker()
+    del sys.argv[1:]
+    die_with(lifeline)
+    _volunteer()
+    confine(orders.limits)
+    sock = Socket(fileno=connection)
+    for descriptor in (connection, lifeline):
+        os.set_inheritable(descriptor, False)
+    worker = WorkerProcess(NodeConnection(sock), orders.node, orders.limits)
+    gc.freeze()  # imported modules stay for good, and are shared with other workers
+    gc.enable()
+    os.nice(orders.niceness)  # only now: a job may be waiting until the process is ready
+    worker.serve()
+
+
+def main() -> None:
+    """Start a worker process with its own interpreter."""
+    connection, lifeline, *orders = sys.argv[1:]
+    work(int(connection), int(lifeline), LaunchOptions.read(orders))

@@ -1,0 +1,158 @@
+"""Shares the slots of a node fairly among jobs."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from map_reduce.workers.protocol import (
+    Assignment,
+    JobKey,
+)
+
+# ----------------------------------------------------------------------
+# The attempts that wait for a slot, shared fairly among their jobs.
+#
+# A job with many tasks must not delay a job with few. So the next task is from the job that has the
+# fewest slots now; among equals, from the one whose tasks have used the least time; among equals,
+# from the one that has waited longest. Slots and time are divided by the job's weight. A new job
+# starts level with the one that has used least: it gets its share from now on, not for the past.
+
+
+TURN_S = 0.05
+"""How much more time than others a job can use, divided by its weight, before a slot changes to
+another job: that needs another process."""
+
+
+class _Share(msgspec.Struct):
+    """The share of one job, as long as it has tasks that wait or run."""
+
+    used_s: float
+    weight: float = 1.0
+    waiting: deque[Assignment] = msgspec.field(default_factory=deque)
+    running: dict[Assignment, float] = msgspec.field(default_factory=dict)  # since when
+    ahead: set[Assignment] = msgspec.field(
+        default_factory=set
+    )  # taken from the queue, but not running yet
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self.waiting or self.running or self.ahead)
+
+
+class FairQueue:
+    """The waiting attempts of a node. Not thread-safe: its owner holds a lock.
+
+    Args:
+        now_s: monotonic seconds.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._shares: dict[JobKey, _Share] = {}
+
+    def __len__(self) -> int:
+        return sum(len(share.waiting) for share in self._shares.values())
+
+    def put(self, task: Assignment) -> None:
+        """Add a task that waits for a slot."""
+        self._share_of(task).waiting.append(task)
+
+    def begin(self, task: Assignment) -> None:
+        """Note that a task gets a slot without having waited, or after it was taken ahead."""
+        share = self._share_of(task)
+        share.ahead.discard(task)
+        share.running[task] = self._now_s()
+
+    def take(self, last: JobKey | None = None) -> Assignment | None:
+        """Take the next task, which gets a slot now. Returns None if none waits.
+
+        Args:
+            last: the slot's previous job. The slot continues with it, since its process has the
+                functions, unless it is another job's turn.
+        """
+        now_s = self._now_s()
+        share = self._continued(last, now_s) or self._next_share(now_s)
+        if share is None:
+            return None
+        task = share.waiting.popleft()
+        share.running[task] = now_s
+        return task
+
+    def take_ahead(self, job: JobKey) -> Assignment | None:
+        """Take the next task of this job, for a slot that will soon be free. Returns None if it is
+        another job's turn. Then call :meth:`begin` or :meth:`put_back` for the task."""
+        share = self._continued(job, self._now_s())
+        if share is None:
+            return None
+        task = share.waiting.popleft()
+        share.ahead.add(task)
+        return task
+
+    def put_back(self, task: Assignment) -> None:
+        """Return a task that was taken ahead. It is the next of its job again."""
+        share = self._share_of(task)
+        share.ahead.discard(task)
+        share.waiting.appendleft(task)
+
+    def forget(self, task: Assignment) -> None:
+        """Forget a task that was taken ahead and is no longer wanted."""
+        self._share_of(task).ahead.discard(task)
+        self._forget_idle()
+
+    def end(self, task: Assignment) -> None:
+        """Note that a task has left its slot."""
+        share = self._shares[task.job]
+        share.used_s += self._now_s() - share.running.pop(task)
+        self._forget_idle()
+
+    def drop(self, unwanted: Callable[[Assignment], bool]) -> None:
+        """Drop some waiting tasks."""
+        for share in self._shares.values():
+            share.waiting = deque(task for task in share.waiting if not unwanted(task))
+        self._forget_idle()
+
+    def _continued(self, job: JobKey | None, now_s: float) -> _Share | None:
+        """The share of a slot's job, if the slot should continue with it."""
+        share = None if job is None else self._shares.get(job)
+        if share is None or not share.waiting:
+            return None
+        if len(self._shares) == 1:
+            return share
+        other = self._next_share(now_s)
+        assert other is not None
+        is_over = self._used_s(share, now_s) - self._used_s(other, now_s) > TURN_S
+        return None if is_over else share
+
+    def _next_share(self, now_s: float) -> _Share | None:
+        ready = [share for share in self._shares.values() if share.waiting]
+        return min(ready, key=lambda share: self._rank(share, now_s)) if ready else None
+
+    def _share_of(self, task: Assignment) -> _Share:
+        job = task.job
+        share = self._shares.get(job)
+        if share is None:
+            now_s = self._now_s()
+            least_s = min(
+                (self._used_s(other, now_s) for other in self._shares.values()), default=0
+            )
+            weight = task.order.priority
+            share = self._shares[job] = _Share(least_s * weight, weight)
+        return share
+
+    @staticmethod
+    def _used_s(share: _Share, now_s: float) -> float:
+        """How much time the job's tasks have used, divided by its weight."""
+        running_s = sum(now_s - since_s for since_s in share.running.values())
+        return (share.used_s + running_s) / share.weight
+
+    def _rank(self, share: _Share, now_s: float) -> tuple[float, float, int]:
+        slots = len(share.running) / share.weight
+        return slots, self._used_s(share, now_s), share.waiting[0].number
+
+    def _forget_idle(self) -> None:
+        idle = [job for job, share in self._shares.items() if share.is_idle]
+        for job in idle:
+            del self._shares[job]

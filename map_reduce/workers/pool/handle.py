@@ -1,0 +1,236 @@
+"""The node's handle of one worker process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections import deque
+from pathlib import Path
+
+from map_reduce.errors import ProtocolError
+from map_reduce.util.fs import remove, unnamed_file
+from map_reduce.workers.capture import OutputReader, stdout_in
+from map_reduce.workers.launch import (
+    exit_in_words,
+    greedy_in_words,
+)
+from map_reduce.workers.pool.spawner import ERROR_BYTES_MAX, Births, Forked
+from map_reduce.workers.protocol import (
+    Assignment,
+    FromWorker,
+    Imported,
+    JobKey,
+    Ready,
+    Recall,
+    Recalled,
+    ToWorker,
+    daemon_side,
+    framed,
+)
+from map_reduce.workers.sockets import (
+    stream_pair,
+    until_hangup,
+)
+
+# ------------------------------------------------------------------ one worker process
+
+
+END_WAIT_S = 0.5
+REAP_WAIT_S = 5.0
+HOW_IS_UNKNOWN = "ended; its exit status is unknown, because its parent process has ended too"
+
+
+class Child:
+    """One worker process.
+
+    Raises:
+        OSError: the process cannot be started.
+    """
+
+    def __init__(self, births: Births, imports: bytes = b"") -> None:
+        self.job: JobKey | None = None
+        """The job whose functions it runs: that of its first attempt."""
+        self.is_over = False
+        """Whether that job is over. Guarded by the pool's lock."""
+        self.idle_since_s = 0.0
+        self.ready = False
+        self.attempts = 0
+        self.brisk = False  # whether the last attempt was short
+        self.recalling = False
+        """Whether it was asked to give back an attempt, and its answer has not been read."""
+        self.said: deque[FromWorker] = deque()
+        self.closed = False
+        """Whether the process has closed its end of the connection. It has ended, or is lost."""
+        self.killed = False
+        """Whether another party ended it by SIGKILL: the kernel, when memory ran out, or a user."""
+        self._births = births
+        self._folder: Path | None = None
+        self._fault = ""
+        self._reader = daemon_side()
+        self._outgoing = bytearray()
+        with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
+            self._written = undo.enter_context(unnamed_file(births.launch.scratch))
+            self.socket, theirs = stream_pair()
+            undo.callback(self.socket.close)
+            given.callback(theirs.close)
+            lifeline, self._lifeline = os.pipe()
+            given.callback(os.close, lifeline)
+            undo.callback(os.close, self._lifeline)
+            given_to_it = theirs.fileno(), lifeline, self._written.fileno()
+            self._process = births.start(*given_to_it, imports)
+            undo.pop_all()
+        self.socket.setblocking(False)
+        self.output = OutputReader(self._written.fileno())
+
+    @property
+    def pid(self) -> int:
+        """The process number; 0 if it has none yet."""
+        return self._process.pid
+
+    @property
+    def awaits_packages(self) -> bool:
+        """Whether it starts only when packages are imported."""
+        return isinstance(self._process, Forked) and self._process.template.is_importing
+
+    def is_fresh_for(self, job: JobKey) -> bool:
+        """Whether a process started now for the job would have the same surroundings."""
+        return self._births.is_fresh(self._process, job)
+
+    def is_of(self, job_id: str) -> bool:
+        return self.job is not None and self.job.job_id == job_id
+
+    def folder_for(self, task: Assignment) -> Path:
+        """The process's own folder, named by its first attempt. Creating a folder for each attempt
+        would take longer than a small attempt itself."""
+        if self._folder is None:
+            launch = self._births.launch
+            folder = task.folder(launch.scratch)
+            folder.mkdir()
+            self._folder = folder
+            self.output.create_stdout(folder)
+            if launch.user is not None:
+                launch.user.give(stdout_in(folder))
+                launch.user.give(folder)
+        return self._folder
+
+    # -------------------------------------------------------------- messages
+
+    def send(self, message: ToWorker) -> None:
+        """Send as much as possible at once. :meth:`pump` sends the rest.
+
+        Raises:
+            ProtocolError: the message is too long.
+        """
+        self._outgoing += framed(message)
+        self.recalling = self.recalling or isinstance(message, Recall)
+        self._send_more()
+
+    @property
+    def sending(self) -> bool:
+        """Whether a part of the messages still waits for room in the socket."""
+        return bool(self._outgoing)
+
+    def pump(self) -> bool:
+        """Send and receive as much as possible without waiting. Returns whether anything was
+        received.
+
+        Messages are added to ``said``, except Ready, which sets the attribute of that name, and
+        Imported, which is for the next template. If a process sends an invalid message, it is
+        treated as if it had closed its connection.
+        """
+        self._send_more()
+        try:
+            if not self._reader.receive(self.socket):
+                self.closed = True
+                self._fault = "closed its connection to the node, and was stopped"
+            messages = list(self._reader.messages())
+        except BlockingIOError:
+            return False
+        except ProtocolError as error:
+            self.closed = True
+            self._fault = f"sent an invalid message, and was stopped: {error}"
+            return False
+        for message in messages:
+            if isinstance(message, Ready):
+                self.ready = True
+                self.output.skip()
+                self._process.note_ready()
+            elif isinstance(message, Imported):
+                if self.job is not None:
+                    self._births.learn(self.job, message)
+            else:
+                self.said.append(message)
+        return True
+
+    def is_there(self) -> bool:
+        """Whether an idle process can still take an attempt, as far as is known."""
+        while not self.closed and self.pump():
+            pass
+        while self.said:  # at most the answer to a question during its last attempt
+            if isinstance(self.said.popleft(), Recalled):
+                self.recalling = False
+        return not self.closed
+
+    def _send_more(self) -> None:
+        try:
+            while self._outgoing:
+                del self._outgoing[: self.socket.send(self._outgoing)]
+        except BlockingIOError:
+            return
+        except ConnectionError:
+            # Its last messages still have to be received, and then its end.
+            self._outgoing.clear()
+
+    # -------------------------------------------------------------- ending
+
+    def kill(self) -> None:
+        """Kill the process and its group. :meth:`end` must still be called."""
+        self._process.kill()
+
+    def end(self) -> str:
+        """Kill and reap the process and its group, delete its attempts' files, and close its
+        descriptors.
+
+        Returns how it has ended, in words.
+        """
+        process = self._process
+        by_itself = self.closed and process.has_ended(END_WAIT_S)
+        process.kill()
+        os.close(self._lifeline)
+        status = process.reap(REAP_WAIT_S)
+        if status is None and process.pid:
+            self._await_hangup()
+        self._births.let_go(process)
+        self.socket.close()
+        self._written.close()
+        self.output.close()
+        if self._folder is not None:
+            remove(self._folder)
+        if by_itself and status is not None:
+            self.killed = status == -signal.SIGKILL
+            if process.greedy:
+                return greedy_in_words(*process.greedy)
+            return exit_in_words(status)
+        if self.closed and status is None:
+            return HOW_IS_UNKNOWN
+        return self._fault or "stopped by its node"
+
+    def _await_hangup(self) -> None:
+        """Wait until the process closes its end of the connection, as its exit is not reported."""
+        with contextlib.suppress(OSError):  # also if it takes too long
+            deque(until_hangup(self.socket, END_WAIT_S), maxlen=0)
+
+    def disown(self) -> None:
+        """In a forked copy of this process: close all connections to the worker process. If it
+        still runs when its node has ended, it then kills itself."""
+        self.socket.close()
+        os.close(self._lifeline)
+        self._written.close()
+        self.output.close()
+        self._process.close()
+
+    def first_words(self) -> str:
+        """The end of its output before it was ready."""
+        self._written.seek(0)
+        return self._written.read()[-ERROR_BYTES_MAX:].decode("utf-8", "replace").strip()
