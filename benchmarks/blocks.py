@@ -24,7 +24,7 @@ import signal
 import subprocess
 import time
 
-from map_reduce.blocks.transfer import Arc, Inventory, answer_comparison, difference
+from map_reduce.blocks.anti_entropy import Arc, Inventory, answer_comparison, difference
 from map_reduce.client.status import cluster_status
 from map_reduce.messages import BlockRef, CompareArc, Message
 from map_reduce.messages.identifiers import (

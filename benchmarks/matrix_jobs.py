@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import points
-from map_reduce.blocks.transfer import Arc, Inventory, difference
+from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
 from map_reduce.client.health import report_text
 from map_reduce.client.status import cluster_status, status_text
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError

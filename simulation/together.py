@@ -37,8 +37,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import GetReplica, Replica, ReplicaIs
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
-from map_reduce.records.care import RecordCare
-from map_reduce.records.paxos import Acceptor, Birth, Lease, Persist, Proposer, ReplicaEffect
+from map_reduce.records.lease import Lease
+from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, ReplicaEffect
+from map_reduce.records.repair import RecordCare
 from map_reduce.ring.lookup import lookup
 from map_reduce.server.node import answers_about_records
 from map_reduce.testing.simulated import Act, JobPlan, JobService, SimulatedCluster, VirtualDriver

@@ -10,9 +10,10 @@ from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.messages import Message, No, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.care import RecordCare
-from map_reduce.records.paxos import Birth, Record, grant
+from map_reduce.records.paxos import Birth, Record
+from map_reduce.records.repair import RecordCare
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Records, RecordStore
+from map_reduce.records.steps import grant
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import MonotonicClock
 

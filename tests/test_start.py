@@ -41,7 +41,7 @@ OF_NO_USE = {
     *("map_reduce.testing", "simulation", "map_reduce.cli"),
     # for nodes that have neighbours
     *("map_reduce.server.neighbours", "map_reduce.server.health", "map_reduce.server.founding"),
-    *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.care"),
+    *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.repair"),
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
     *("map_reduce.client.text", "map_reduce.readers.split_reader", "map_reduce.readers.lines"),

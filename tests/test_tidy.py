@@ -111,7 +111,7 @@ DRIVERS = {
     *("jobs/attempts.py", "jobs/fetching.py", "jobs/history.py", "jobs/holds.py"),
     *("jobs/master.py", "jobs/masters.py", "jobs/surroundings.py"),
     *("messages/base.py",),
-    *("records/care.py", "records/disk.py", "records/service.py"),
+    *("records/repair.py", "records/disk.py", "records/service.py"),
     *("ring/service.py",),
 }
 """What decides is pure, so that the simulators can run it. These modules carry it out: they alone

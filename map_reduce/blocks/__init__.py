@@ -38,6 +38,6 @@ Read in this order::
     keeper.py      the second and the third rule, and when one member applies the rules
     service.py     blocks as a client or a node reads and writes them; repair.py drives the keeper
 
-Pure code plans; ``keeper.py`` decides what to move and delete, and its driver does it:
+Pure code plans; ``repair_plan.py`` decides what to move and delete, and its driver does it:
 ``repair.py`` at a bounded rate, or the simulator.
 """

@@ -1,6 +1,6 @@
 """Keep the copies of blocks where they belong: carry out the keeper's decisions on a node.
 
-The BlockKeeper (``blocks/keeper.py``) decides. This module adds the store, a rate limit, a disk
+The BlockKeeper (``blocks/repair_plan.py``) decides. This module adds the store, a rate limit, a disk
 that can be full, and a way to stop. It is also written as steps, which ask for a peer's answer, for
 the disk, and for time. In a node, one thread carries them out at intervals, and hands over the
 blocks at the end; the simulator of blocks does it in virtual time.
@@ -20,15 +20,14 @@ from typing import Any, Protocol
 
 import msgspec
 
-from map_reduce.blocks.keeper import BlockKeeper, KeeperReport
+from map_reduce.blocks.anti_entropy import JOBS_MAX, Inventory
+from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
 from map_reduce.blocks.store import BlockStore, DiskRoom, EndedJobs
 from map_reduce.blocks.transfer import (
-    JOBS_MAX,
     Allow,
     BlockProcedure,
     Discard,
     End,
-    Inventory,
     Keep,
     Load,
     T,

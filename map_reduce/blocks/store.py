@@ -15,7 +15,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from map_reduce.blocks.transfer import KEPT_S, Pieces
+from map_reduce.blocks.anti_entropy import KEPT_S
+from map_reduce.blocks.transfer import Pieces
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.base import json_decoder

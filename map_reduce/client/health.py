@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.blocks.health import ArcHealth, Health, health
 from map_reduce.blocks.store import DiskRoom
-from map_reduce.blocks.transfer import ArcHealth, Health, health
 from map_reduce.client.status import (
     LITTLE_SAFETY,
     column_of,
@@ -48,7 +48,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
-from map_reduce.records.care import RecordsHealth, records_health
+from map_reduce.records.health import RecordsHealth, records_health
 from map_reduce.ring.invariants import (
     Census,
     census,

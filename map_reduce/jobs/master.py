@@ -124,20 +124,9 @@ from map_reduce.messages import (
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
-from map_reduce.records.paxos import (
-    Birth,
-    ChangeRecord,
-    FindSilent,
-    Lease,
-    Pause,
-    Settled,
-    ValueChange,
-    fenced,
-    owned,
-    resigned,
-    sealed,
-    taken_over,
-)
+from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
+from map_reduce.records.paxos import Birth, Settled
+from map_reduce.records.steps import ChangeRecord, FindSilent, Pause
 from map_reduce.transport import Clock
 from map_reduce.util.lazy import Log
 

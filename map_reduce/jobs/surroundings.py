@@ -54,7 +54,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
-from map_reduce.records.paxos import FindOwners, RecordWish
+from map_reduce.records.steps import FindOwners, RecordWish
 from map_reduce.ring.lookup import replica_group, survey
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import AnswerHeard, Peers, perform

@@ -58,7 +58,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decoder
 from map_reduce.messages.identifiers import Member
-from map_reduce.records.paxos import Lease
+from map_reduce.records.lease import Lease
 from map_reduce.transport import Ask, Procedure
 from map_reduce.tuples import NamedTuple
 

@@ -53,6 +53,7 @@ from map_reduce.messages.blocks import (
     ReplicaIs,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
+from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,
@@ -65,7 +66,6 @@ from map_reduce.records.paxos import (
     ReplicaEffect,
     Replies,
     Settled,
-    ValueChange,
     home_of,
 )
 from map_reduce.ring.lookup import replica_group
@@ -200,7 +200,7 @@ class OwnReplica:
                 return No(f"{self.me} is leaving the ring")
             return self._refusal() or ReplicaIs(self.me)
         if isinstance(message, ListRecords):
-            from map_reduce.records.care import answer_list  # late: only to inspect a ring
+            from map_reduce.records.health import answer_list  # late: only to inspect a ring
 
             return answer_list(self.me, self.all_held(), message)
         replies: list[Message] = []

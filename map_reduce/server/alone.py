@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from map_reduce.blocks.anti_entropy import Deletions
 from map_reduce.blocks.store import BlockStore, DiskRoom
-from map_reduce.blocks.transfer import Deletions
 from map_reduce.errors import NotListening
 from map_reduce.messages import (
     BlockRef,
@@ -129,7 +129,7 @@ class LoneRepair:
 
 
 class LoneRecords:
-    """Forgets records of deleted jobs (for :class:`~map_reduce.records.care.RecordCare`)."""
+    """Forgets records of deleted jobs (for :class:`~map_reduce.records.repair.RecordCare`)."""
 
     def __init__(self, own: OwnReplica, config: NodeConfig) -> None:
         self._own = own
@@ -139,7 +139,7 @@ class LoneRecords:
     def step(self) -> None:
         """Forget old ones; not at the first call, when there are none."""
         if self._has_begun:
-            from map_reduce.records.care import forget_old  # late: short scripts do not need it
+            from map_reduce.records.repair import forget_old  # late: short scripts do not need it
 
             forget_old(self._own, self._names_max)
         self._has_begun = True

@@ -18,9 +18,9 @@ from map_reduce.jobs.surroundings import Directory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.records.care import RecordCare
-from map_reduce.records.paxos import grant
+from map_reduce.records.repair import RecordCare
 from map_reduce.records.service import OwnReplica, Records
+from map_reduce.records.steps import grant
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.service import Ring
 from map_reduce.server.configs import ClusterConfig, NodeConfig

@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.blocks.anti_entropy import Deletions
 from map_reduce.blocks.service import Placing, RingBlocks
 from map_reduce.blocks.store import (
     BlockStore,
@@ -42,7 +43,7 @@ from map_reduce.blocks.store import (
     TieredBlockStore,
     delete_leftovers,
 )
-from map_reduce.blocks.transfer import Deletions, UseDisk
+from map_reduce.blocks.transfer import UseDisk
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -134,8 +135,9 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
-from map_reduce.records.paxos import FORGET_INTERVAL_S, grant
+from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
+from map_reduce.records.steps import grant
 from map_reduce.server.access import first_answer
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.showing import SHOWING_S, Showing, command_here

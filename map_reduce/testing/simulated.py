@@ -118,23 +118,25 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Identifier, Member
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
+from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,
     BackOff,
     Birth,
+    Persist,
+    Proposer,
+    RecordProcedure,
+)
+from map_reduce.records.steps import (
     ChangeRecord,
     FindOwners,
     FindReplicas,
     FindSilent,
     ForgetRecord,
-    Lease,
     MoveRecord,
     Pause,
-    Persist,
-    Proposer,
     ReadRecord,
-    RecordProcedure,
     RecordSteps,
     SeeReplicas,
 )

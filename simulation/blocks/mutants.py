@@ -10,17 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.blocks.keeper import BlockKeeper, KeeperReport, MovePlan, plan_strays
-from map_reduce.blocks.transfer import (
-    ArcPlan,
-    BlockProcedure,
-    Keep,
-    Stored,
-    read,
-    request,
-    send,
-    store,
-)
+from map_reduce.blocks.anti_entropy import ArcPlan
+from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport, MovePlan, plan_strays
+from map_reduce.blocks.transfer import BlockProcedure, Keep, Stored, read, request, send, store
 from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,

@@ -12,7 +12,7 @@ from map_reduce.jobs import attempts, ledger, master, masters, scheduler
 from map_reduce.jobs import attempts as kept
 from map_reduce.jobs.tasks import Finish
 from map_reduce.messages import AttemptId, MapWork
-from map_reduce.records import paxos
+from map_reduce.records import lease
 from map_reduce.transport import peers
 
 
@@ -59,8 +59,8 @@ def _as_at_first(plain: Callable[..., Any]) -> Callable[..., Any]:
 
 def _unfenced(epoch: int, payload: Callable[[bytes], bytes], until_s: Any = None) -> Any:
     def change(value: bytes | None) -> bytes:
-        found = paxos.Lease.decode(value)
-        return paxos.Lease(epoch, found.master, 0.0, payload(found.payload)).encode()
+        found = lease.Lease.decode(value)
+        return lease.Lease(epoch, found.master, 0.0, payload(found.payload)).encode()
 
     return change
 

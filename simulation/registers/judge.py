@@ -31,7 +31,8 @@ from map_reduce.messages.blocks import (
     Replica,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.records.paxos import Held, Lease, Record, is_quorum, members_of
+from map_reduce.records.lease import Lease
+from map_reduce.records.paxos import Held, Record, is_quorum, members_of
 from simulation.judge import Violation
 
 

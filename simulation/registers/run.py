@@ -9,8 +9,9 @@ from typing import Any
 
 from map_reduce.errors import ClusterError, Refused, Undecided
 from map_reduce.messages.blocks import RecordState
-from map_reduce.records.care import odd
-from map_reduce.records.paxos import Lease, Record, RecordProcedure, Settled, fenced, taken_over
+from map_reduce.records.health import odd
+from map_reduce.records.lease import Lease, fenced, taken_over
+from map_reduce.records.paxos import Record, RecordProcedure, Settled
 from map_reduce.testing.chaos import NEVER, Operation, explain
 from map_reduce.testing.world import ACTED, SECOND_US, VirtualProcess, in_silence
 from simulation.command import Verdict
@@ -159,7 +160,7 @@ class RecordRun:
     # -------------------------------------------------------------- care and burial
 
     def _look_after(self, number: int) -> None:
-        """Run one round of a node's care for the record (``records/care.py``)."""
+        """Run one round of a node's care for the record (``records/repair.py``)."""
         world, life = self._world, self._world.life(number)
         if world.now_us < CARE_US and not self._quiet:
             world.at(LOOK_US, None, self._look_after, number)

@@ -17,7 +17,6 @@ from map_reduce.messages.blocks import (
     ReplicaIs,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.records.care import RecordCare
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,
@@ -26,10 +25,11 @@ from map_reduce.records.paxos import (
     Persist,
     Proposer,
     RecordProcedure,
-    RecordWish,
     ReplicaEffect,
     Reply,
 )
+from map_reduce.records.repair import RecordCare
+from map_reduce.records.steps import RecordWish
 from map_reduce.testing.simulated import VirtualDriver
 from map_reduce.testing.world import (
     SECOND_US,

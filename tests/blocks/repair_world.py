@@ -4,14 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.blocks.keeper import answer_missing, missing_at, plan_leave, plan_strays
-from map_reduce.blocks.transfer import (
-    Deletions,
-    Inventory,
-    answer_comparison,
-    answer_summaries,
-    plan_arc,
-)
+from map_reduce.blocks.anti_entropy import Deletions, Inventory, answer_comparison, plan_arc
+from map_reduce.blocks.health import answer_summaries
+from map_reduce.blocks.repair_plan import answer_missing, missing_at, plan_leave, plan_strays
 from map_reduce.errors import Unreachable
 from map_reduce.messages import (
     BlockRef,

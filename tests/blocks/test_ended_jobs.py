@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from map_reduce.blocks.anti_entropy import KEPT_S
 from map_reduce.blocks.store import NAME, DiskBlockStore, DiskEndedJobs
-from map_reduce.blocks.transfer import KEPT_S
 from map_reduce.errors import ConfigError
 from map_reduce.messages import EndedJob
 

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks.keeper import missing_at
-from map_reduce.blocks.transfer import LISTED_MAX, Arc, Inventory, answer_comparison, difference
+from map_reduce.blocks.anti_entropy import LISTED_MAX, Arc, Inventory, answer_comparison, difference
+from map_reduce.blocks.repair_plan import missing_at
 from map_reduce.errors import ProtocolError, Refused
 from map_reduce.messages import ArcBlocks, ArcParts, BlockRef, CompareArc, Done, MissingBlocks
 from map_reduce.messages.identifiers import RING_SIZE, Identifier, identifier_of, in_arc
@@ -159,7 +159,7 @@ def test_answers_that_make_no_sense_are_errors(reply, error):
 
 
 def test_a_peer_that_always_differs_is_given_up(monkeypatch):
-    monkeypatch.setattr("map_reduce.blocks.transfer.ASKS_MAX", 50)
+    monkeypatch.setattr("map_reduce.blocks.anti_entropy.ASKS_MAX", 50)
     with pytest.raises(ProtocolError, match="no end"):
         perform(difference(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
 

@@ -9,8 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks import transfer as module
-from map_reduce.blocks.transfer import Inventory, answer_summaries, health
+from map_reduce.blocks import health as blocks_health
+from map_reduce.blocks.anti_entropy import Inventory
+from map_reduce.blocks.health import answer_summaries, health
 from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
 from map_reduce.messages.base import ClientRequest
 from map_reduce.messages.identifiers import identifier_of
@@ -65,7 +66,7 @@ def test_a_ring_in_order_costs_one_request_for_each_member():
 
 
 def test_health_is_estimated_if_there_are_too_many_blocks_to_list(monkeypatch):
-    monkeypatch.setattr(module, "COUNTED_MAX", 10)
+    monkeypatch.setattr(blocks_health, "COUNTED_MAX", 10)
     world = world_with(6, 3, 60, random.Random(3))
     found = world.perform(health(world.ring, replicas=3))
     assert not all(arc.exact for arc in found.arcs)

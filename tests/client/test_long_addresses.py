@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from map_reduce.blocks.transfer import Health
+from map_reduce.blocks.health import Health
 from map_reduce.client.health import RingReport, report_text
 from map_reduce.client.status import ClusterStatus, status_text
 from map_reduce.messages import NodeStatus, Place
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.care import RecordsHealth
+from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.invariants import Census
 
 POD = Member(Address("map-reduce-0.map-reduce", 9000), 1)

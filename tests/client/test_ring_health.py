@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from map_reduce.blocks.transfer import ArcHealth, Health
+from map_reduce.blocks.health import ArcHealth, Health
 from map_reduce.client import health as commands
 from map_reduce.client.health import RingReport, findings_of, ping, report_text, ring, status_of
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.care import RecordsHealth
+from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.invariants import Census
 from map_reduce.server import access
 

@@ -16,8 +16,9 @@ from map_reduce.jobs.master import (
 )
 from map_reduce.jobs.tasks import Commit, JobEnd, Shard, labels
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
-from map_reduce.records.care import TURN_S
-from map_reduce.records.paxos import Birth, Lease
+from map_reduce.records.lease import Lease
+from map_reduce.records.paxos import Birth
+from map_reduce.records.repair import TURN_S
 from map_reduce.server.node import ThreadDriver
 
 PARTITIONS = 130

@@ -31,7 +31,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.paxos import Lease
+from map_reduce.records.lease import Lease
 from map_reduce.testing.simulated import RESULT_TTL_S
 from map_reduce.testing.world import SECOND_US
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from map_reduce.jobs.masters import JobWatch, WatchStep
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
-from map_reduce.records.paxos import Lease
+from map_reduce.records.lease import Lease
 
 LEASE_S = 3.0
 A, B = (Member(Address("10.0.0.1", port), 1) for port in (1, 2))

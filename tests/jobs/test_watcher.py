@@ -35,13 +35,9 @@ from map_reduce.messages import (
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_S
-from map_reduce.records.paxos import (
-    Birth,
-    ChangeRecord,
-    FindSilent,
-    Lease,
-    ReadRecord,
-)
+from map_reduce.records.lease import Lease
+from map_reduce.records.paxos import Birth
+from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))
 ME, MASTER, OTHER = NODES

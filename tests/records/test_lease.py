@@ -4,7 +4,7 @@ import pytest
 from register_cluster import Cluster, member, proposer
 
 from map_reduce.errors import ProtocolError
-from map_reduce.records.paxos import Lease, fenced, owned, remarked, resigned, sealed, taken_over
+from map_reduce.records.lease import Lease, fenced, owned, remarked, resigned, sealed, taken_over
 
 A, B = member(1), member(2)
 

@@ -16,8 +16,8 @@ from map_reduce.messages.blocks import (
     Replica,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records import care as module
-from map_reduce.records.care import answer_list, records_health
+from map_reduce.records import health as health_module
+from map_reduce.records.health import answer_list, records_health
 from map_reduce.records.paxos import Held
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
@@ -116,7 +116,7 @@ def test_of_two_configurations_each_needs_its_majority():
 def test_lists_come_whole_in_parts_of_any_size(names, size):
     records = [held(name, tuple(REPLICAS[:1])) for name in names]
     found, after = [], ""
-    limit, module.LINES_MAX = module.LINES_MAX, size
+    limit, health_module.LINES_MAX = health_module.LINES_MAX, size
     try:
         while True:
             reply = answer_list(REPLICAS[0], records, ListRecords(after))
@@ -127,5 +127,5 @@ def test_lists_come_whole_in_parts_of_any_size(names, size):
                 break
             after = found[-1]
     finally:
-        module.LINES_MAX = limit
+        health_module.LINES_MAX = limit
     assert found == sorted(names)

@@ -50,135 +50,46 @@ from typing import Protocol
 
 import msgspec
 
-from map_reduce.errors import ClusterError, Refused
-from map_reduce.messages import Message, names
+from map_reduce.errors import ClusterError
+from map_reduce.messages import names
 from map_reduce.messages.blocks import (
     Config,
-    ListRecords,
-    RecordLine,
-    RecordLines,
     RecordState,
     Replica,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.timeouts import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
-from map_reduce.records.paxos import (
-    FORGET_INTERVAL_S,
+from map_reduce.records.health import odd
+from map_reduce.records.paxos import FORGET_INTERVAL_S, Held, Record, members_of, next_config
+from map_reduce.records.steps import (
     FindOwners,
     FindReplicas,
     ForgetRecord,
-    Held,
     MoveRecord,
     Pause,
     ReadRecord,
-    Record,
     RecordSteps,
     RecordWish,
     SeeReplicas,
-    members_of,
-    next_config,
 )
-from map_reduce.ring.lookup import majority, replica_group
-from map_reduce.transport import Ask, Clock, Procedure
+from map_reduce.ring.lookup import replica_group
+from map_reduce.transport import Clock
 from map_reduce.transport.peers import perform
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
-
-# ------------------------------------------------------------------ from outside the ring
-
-
-LINES_MAX = 200
-"""Records in one answer: about 60 kB."""
-
-ASKS_MAX = 1000
-"""Requests to one node: enough for 200,000 records."""
-
-
-class RecordsHealth(NamedTuple):
-    """The state of the records on all nodes that answered.
-
-    Attributes:
-        records: number of records, without deleted ones.
-        short: names of the records with a member that does not answer, or with fewer members than
-            there could be.
-        blocked: names of the records without a majority: they wait until members return.
-        problems: nodes that could not be asked, with the reasons.
-        jobs: the jobs that have any of these records.
-    """
-
-    records: int
-    short: tuple[str, ...]
-    blocked: tuple[str, ...]
-    problems: tuple[str, ...]
-    jobs: frozenset[str] = frozenset()
-
-
-def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
-    """A replica's answer to ListRecords."""
-    lines = [
-        RecordLine(one.name, one.state.epoch, one.state.configs)
-        for one in held
-        if one.state is not None and not one.state.deleted and one.name > message.after
-    ]
-    lines.sort(key=lambda line: line.name)
-    return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
-
-
-def records_health(members: Sequence[Member], members_max: int) -> Procedure[RecordsHealth]:
-    """Ask all ``members``. A member that does not answer counts as gone.
-
-    ``members_max``: how many members a record should have.
-    """
-    live: set[Replica] = set()
-    latest: dict[str, RecordLine] = {}
-    problems: list[str] = []
-    for member in members:
-        try:
-            replica, lines = yield from _lines_of(member)
-        except ClusterError as error:
-            problems.append(str(error))
-            continue
-        live.add(replica)
-        for line in lines:
-            if line.name not in latest or latest[line.name].epoch < line.epoch:
-                latest[line.name] = line
-    short, blocked = [], []
-    wanted = odd(min(members_max, len(live)))
-    for name, line in sorted(latest.items()):
-        here = [sum(replica in live for replica in config) for config in line.configs]
-        sizes = [len(config) for config in line.configs]
-        if here != sizes or sizes[-1] < wanted:
-            short.append(name)
-        if any(count < majority(size) for count, size in zip(here, sizes, strict=True)):
-            blocked.append(name)
-    jobs = frozenset(map(names.job_of, latest))
-    return RecordsHealth(len(latest), tuple(short), tuple(blocked), tuple(problems), jobs)
-
-
-def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
-    found: list[RecordLine] = []
-    for _ in range(ASKS_MAX):
-        reply = yield Ask(member, ListRecords(found[-1].name if found else ""))
-        if not isinstance(reply, RecordLines):
-            break
-        found += reply.lines
-        if not reply.more or not reply.lines:
-            return reply.replica, found
-    raise Refused(f"{member} did not list its records: {reply}")
-
 
 # ------------------------------------------------------------------ the rules
 
 
 TURN_S = 5.0
 RETRY_S_MAX = 300.0
-
 TOMBSTONE_KEPT_S = 24 * 3600.0
+
 LOOK_S = 6 * 3600.0
 """How often a node asks whether a record that it holds was deleted in its absence."""
 
 NAMES_KEPT_S = 30 * 24 * 3600
+
 NAMES_MAX = 100_000
 """Buried names remembered: about 10 MB."""
 
@@ -246,11 +157,6 @@ class Fellows:
             return True
         since_s = self._unseen_since_s.get(replica.address)
         return since_s is not None and self._now_s() - since_s >= self._gone_after_s
-
-
-def odd(members: int) -> int:
-    """The largest odd number that is at most ``members``."""
-    return members - 1 + members % 2
 
 
 class _Turn(msgspec.Struct):
@@ -394,11 +300,13 @@ def forgettable(all_held: Iterable[Held], now_s: int, names_max: int = NAMES_MAX
 
 
 STEP_S_MAX = 2.0
+
 PAUSE_S = 0.02
 """Between two records that are moved or read: at most 50 a second."""
 
 WITHIN_S = 4.0
 LEAVE_WITHIN_S = 1.0
+
 SIGHT_S_MAX = 30.0
 """After this time, a node in the ring is asked again whether it is still the same replica."""
 

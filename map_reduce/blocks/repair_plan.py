@@ -16,25 +16,27 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 
-from map_reduce.blocks.transfer import (
+from map_reduce.blocks.anti_entropy import (
     JOBS_MAX,
-    Allow,
     Arc,
     ArcPlan,
-    BlockProcedure,
     Deletions,
-    Discard,
-    End,
     Inventory,
     Send,
+    answer_comparison,
+    plan_arc,
+)
+from map_reduce.blocks.health import answer_summaries
+from map_reduce.blocks.transfer import (
+    Allow,
+    BlockProcedure,
+    Discard,
+    End,
     T,
     TransferEffect,
     Verify,
     Wait,
-    answer_comparison,
-    answer_summaries,
     fetch,
-    plan_arc,
     request,
     send,
 )

@@ -1,0 +1,160 @@
+"""Reports whether the blocks of a ring have enough copies."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
+from map_reduce.errors import (
+    ClusterError,
+    Refused,
+)
+from map_reduce.messages import (
+    ArcEnds,
+    ArcSummaries,
+    ArcSummary,
+    GetArcs,
+    Message,
+    No,
+    identifier_bytes,
+)
+from map_reduce.messages.identifiers import (
+    Member,
+)
+from map_reduce.ring.lookup import replica_group
+from map_reduce.transport import Ask, Procedure
+from map_reduce.tuples import NamedTuple
+
+# ------------------------------------------------------------------ from outside the ring
+
+
+ARCS_MAX = 256
+"""Arcs in one request: about 12 kB."""
+
+COUNTED_MAX = 100_000
+"""Copies that are listed one by one."""
+
+
+class ArcHealth(NamedTuple):
+    """The blocks that one member owns.
+
+    Attributes:
+        blocks, size_bytes: the blocks that any member holds, each counted once.
+        short: how many of them have too few copies in their replica group.
+        exact: whether ``short`` is exact; otherwise it is a minimum.
+    """
+
+    owner: Member
+    blocks: int
+    size_bytes: int
+    short: int
+    exact: bool
+
+
+class Health(NamedTuple):
+    """The whole ring; ``problems`` are members that could not be asked and count as empty."""
+
+    arcs: tuple[ArcHealth, ...]
+    problems: tuple[str, ...]
+
+    @property
+    def short(self) -> int:
+        """How many blocks have too few copies, at least."""
+        return sum(arc.short for arc in self.arcs)
+
+
+def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
+    """A member's immediate answer to GetArcs."""
+    if len(message.arcs) > ARCS_MAX:
+        return No(f"one request is about {ARCS_MAX} arcs at most")
+    summaries = []
+    for ends in message.arcs:
+        arc = Arc.read(ends.after, ends.upto)
+        if arc is None:
+            return No("an identifier has 20 bytes")
+        summaries.append(_summary(inventory, arc))
+    return ArcSummaries(tuple(summaries))
+
+
+def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
+    refs = inventory.refs(arc)
+    return ArcSummary(len(refs), sum(ref.size_bytes for ref in refs), inventory.digest(arc))
+
+
+def health(members: Sequence[Member], *, replicas: int) -> Procedure[Health]:
+    """The copies on a ring of these members, which are in ring order."""
+    arcs = [
+        Arc(members[number - 1].identifier, member.identifier)
+        for number, member in enumerate(members)
+    ]
+    held: dict[Member, tuple[ArcSummary, ...]] = {}
+    problems: list[str] = []
+    for member in members:
+        try:
+            held[member] = yield from _summaries(member, arcs)
+        except ClusterError as error:
+            problems.append(str(error))
+    listed = 0
+    found = []
+    for number, arc in enumerate(arcs):
+        line = (*members[number:], *members[:number])
+        group = replica_group(line, replicas)
+        here = {member: held[member][number] for member in line if member in held}
+        blocks = max((summary.blocks for summary in here.values()), default=0)
+        size_bytes = max((summary.size_bytes for summary in here.values()), default=0)
+        short, exact = _short_at_least(group, here), _in_order(group, here)
+        copies = sum(summary.blocks for summary in here.values())
+        if not exact and listed + copies <= COUNTED_MAX:
+            listed += copies
+            try:
+                blocks, size_bytes, short = yield from _count(arc, group, here)
+                exact = True
+            except ClusterError as error:
+                problems.append(str(error))
+        found.append(ArcHealth(members[number], blocks, size_bytes, short, exact))
+    return Health(tuple(found), tuple(problems))
+
+
+def _summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummary, ...]]:
+    found: list[ArcSummary] = []
+    for first in range(0, len(arcs), ARCS_MAX):
+        batch = arcs[first : first + ARCS_MAX]
+        ends = tuple(ArcEnds(*map(identifier_bytes, arc)) for arc in batch)
+        reply = yield Ask(member, GetArcs(ends))
+        if not isinstance(reply, ArcSummaries) or len(reply.arcs) != len(batch):
+            raise Refused(f"{member} did not list its blocks: {reply}")
+        found += reply.arcs
+    return tuple(found)
+
+
+def _in_order(group: Sequence[Member], here: Mapping[Member, ArcSummary]) -> bool:
+    """Whether all members of the group hold the same blocks, and no other member holds any."""
+    inside = {here[member].digest if member in here else None for member in group}
+    outside = any(summary.blocks for member, summary in here.items() if member not in group)
+    return len(inside) == 1 and None not in inside and not outside
+
+
+def _short_at_least(group: Sequence[Member], here: Mapping[Member, ArcSummary]) -> int:
+    """The largest holding less the smallest one in the group: a minimum of short blocks."""
+    most = max((summary.blocks for summary in here.values()), default=0)
+    least = min(here[member].blocks if member in here else 0 for member in group)
+    return most - least
+
+
+def _count(
+    arc: Arc, group: Sequence[Member], here: Mapping[Member, ArcSummary]
+) -> Procedure[tuple[int, int, int]]:
+    """Blocks, bytes, and blocks that lack a copy, counted from lists of all holders."""
+    copies: Counter[str] = Counter()
+    sizes: dict[str, int] = {}
+    nothing = Inventory()
+    for member, summary in here.items():
+        if not summary.blocks:
+            continue
+        refs = (yield from difference(member, arc, nothing)).only_there
+        sizes.update((ref.name, ref.size_bytes) for ref in refs)
+        if member in group:
+            copies.update(ref.name for ref in refs)
+    short = sum(copies[name] < len(group) for name in sizes)
+    return len(sizes), sum(sizes.values()), short

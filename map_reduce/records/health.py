@@ -1,0 +1,106 @@
+"""Reports whether the records of a ring have enough copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from map_reduce.errors import ClusterError, Refused
+from map_reduce.messages import Message, names
+from map_reduce.messages.blocks import (
+    ListRecords,
+    RecordLine,
+    RecordLines,
+    Replica,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.records.paxos import Held
+from map_reduce.ring.lookup import majority
+from map_reduce.transport import Ask, Procedure
+from map_reduce.tuples import NamedTuple
+
+# ------------------------------------------------------------------ from outside the ring
+
+
+LINES_MAX = 200
+"""Records in one answer: about 60 kB."""
+
+ASKS_MAX = 1000
+"""Requests to one node: enough for 200,000 records."""
+
+
+class RecordsHealth(NamedTuple):
+    """The state of the records on all nodes that answered.
+
+    Attributes:
+        records: number of records, without deleted ones.
+        short: names of the records with a member that does not answer, or with fewer members than
+            there could be.
+        blocked: names of the records without a majority: they wait until members return.
+        problems: nodes that could not be asked, with the reasons.
+        jobs: the jobs that have any of these records.
+    """
+
+    records: int
+    short: tuple[str, ...]
+    blocked: tuple[str, ...]
+    problems: tuple[str, ...]
+    jobs: frozenset[str] = frozenset()
+
+
+def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
+    """A replica's answer to ListRecords."""
+    lines = [
+        RecordLine(one.name, one.state.epoch, one.state.configs)
+        for one in held
+        if one.state is not None and not one.state.deleted and one.name > message.after
+    ]
+    lines.sort(key=lambda line: line.name)
+    return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
+
+
+def records_health(members: Sequence[Member], members_max: int) -> Procedure[RecordsHealth]:
+    """Ask all ``members``. A member that does not answer counts as gone.
+
+    ``members_max``: how many members a record should have.
+    """
+    live: set[Replica] = set()
+    latest: dict[str, RecordLine] = {}
+    problems: list[str] = []
+    for member in members:
+        try:
+            replica, lines = yield from _lines_of(member)
+        except ClusterError as error:
+            problems.append(str(error))
+            continue
+        live.add(replica)
+        for line in lines:
+            if line.name not in latest or latest[line.name].epoch < line.epoch:
+                latest[line.name] = line
+    short, blocked = [], []
+    wanted = odd(min(members_max, len(live)))
+    for name, line in sorted(latest.items()):
+        here = [sum(replica in live for replica in config) for config in line.configs]
+        sizes = [len(config) for config in line.configs]
+        if here != sizes or sizes[-1] < wanted:
+            short.append(name)
+        if any(count < majority(size) for count, size in zip(here, sizes, strict=True)):
+            blocked.append(name)
+    jobs = frozenset(map(names.job_of, latest))
+    return RecordsHealth(len(latest), tuple(short), tuple(blocked), tuple(problems), jobs)
+
+
+def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
+    found: list[RecordLine] = []
+    for _ in range(ASKS_MAX):
+        reply = yield Ask(member, ListRecords(found[-1].name if found else ""))
+        if not isinstance(reply, RecordLines):
+            break
+        found += reply.lines
+        if not reply.more or not reply.lines:
+            return reply.replica, found
+    raise Refused(f"{member} did not list its records: {reply}")
+
+
+def odd(members: int) -> int:
+    """The largest odd number that is at most ``members``."""
+    return members - 1 + members % 2
