@@ -20,8 +20,8 @@ from dataclasses import dataclass
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.tasks import (
     AttemptTaken,
     Commit,
     Committed,

@@ -24,9 +24,9 @@ from collections import deque
 from collections.abc import Callable
 
 from map_reduce import ServerInterface
-from map_reduce.jobs.ledger import partitions_for
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.tasks import (
     AttemptTaken,
     Commit,
     Committed,

@@ -25,8 +25,7 @@ from map_reduce.client.history import past_jobs, remembered
 from map_reduce.client.inputs import read_input
 from map_reduce.client.saving import place_of
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history import NEW, History
-from map_reduce.jobs.tasks import encoded
+from map_reduce.jobs.history import NEW, History, encoded
 from map_reduce.messages import PastJob, Progress
 from map_reduce.readers.storage import remote
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments

@@ -108,8 +108,8 @@ LAYERS = {
 PURE = ("messages", "ring", "blocks", "records", "jobs")
 DRIVERS = {
     *("blocks/repair.py", "blocks/service.py", "blocks/store.py"),
-    *("jobs/attempts.py", "jobs/fetching.py", "jobs/history.py", "jobs/holds.py"),
-    *("jobs/master.py", "jobs/masters.py", "jobs/surroundings.py"),
+    *("jobs/executor/executor.py", "jobs/executor/fetch.py", "jobs/history.py", "jobs/master/long_poll.py"),
+    *("jobs/master/master.py", "jobs/master/registry.py", "jobs/steps.py"),
     *("messages/base.py",),
     *("records/repair.py", "records/disk.py", "records/service.py"),
     *("ring/service.py",),

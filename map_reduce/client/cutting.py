@@ -69,7 +69,7 @@ def lasting(items: Iterable[Any]) -> Iterator[Any]:
 # each has twice the items of the previous one. The cut never changes the result, only the time.
 #
 # A few small items are one task, which also reduces: usually it is over before a second task could
-# begin. If not, it gives items back, and others map them (``jobs/scheduler.py``).
+# begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
 
 
 TASKS_PER_SLOT = 4

@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.samples import SampleInput
-from map_reduce.jobs.ledger import partitions_for, reduce_tasks_max, spread
+from map_reduce.jobs.scheduling.ledger import partitions_for, reduce_tasks_max
+from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
 
 # ----------------------------------------------------------------------

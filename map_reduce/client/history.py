@@ -51,8 +51,7 @@ from map_reduce.errors import (
     ProtocolError,
 )
 from map_reduce.job import Job
-from map_reduce.jobs.history import History, redacted
-from map_reduce.jobs.tasks import past_job_of
+from map_reduce.jobs.history import History, past_job_of, redacted
 from map_reduce.messages import (
     ENDED,
     Failure,

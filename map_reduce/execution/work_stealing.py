@@ -21,7 +21,7 @@ from map_reduce.tuples import NamedTuple
 # Tracks which records of its split an attempt maps, and gives some back for other attempts.
 #
 # The mapping thread takes records from an iterator in C. If the records are slow
-# (``jobs/scheduler.py``), the watching thread can *give back* those that have not begun: it
+# (``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun: it
 # takes all that are left from the same iterator, in one call into C code that nothing can
 # interrupt. So each record is taken by exactly one of the two threads, and the records given back
 # are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock

@@ -312,7 +312,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
 
     ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
     earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
-    out if they fail again (``jobs/evidence.py``). ``has_other_nodes``: whether other nodes could
+    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other nodes could
     run the task.
     """
 
@@ -504,7 +504,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split and reduce it at once: the only task of a small job.
 
     If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``jobs/scheduler.py``). It then makes a map output with so many ``partitions``.
+    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many ``partitions``.
     """
 
     split: Split
@@ -624,7 +624,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``jobs/evidence.py``). ``rest``: the records that were given back, and so not
+    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and so not
     checked for such errors."""
 
     failure: Failure

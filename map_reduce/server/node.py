@@ -17,7 +17,7 @@ Simulated nodes have the same tables of what answers each request, and of what i
 
 Handlers answer from local state and never wait. All waiting happens in the loops, and in the
 threads of Masters and Attempts. If a client wants its answer held until there is news, the
-transport waits (``jobs/holds.py``).
+transport waits (``jobs/master/long_poll.py``).
 """
 
 from __future__ import annotations
@@ -53,29 +53,26 @@ from map_reduce.errors import (
     Refused,
 )
 from map_reduce.frozen import replace
-from map_reduce.jobs.attempts import Attempts, TaskOutputs, WorkDone
-from map_reduce.jobs.fetching import Fetcher, Links, answers_about_map_outputs
-from map_reduce.jobs.history import Hearsay, History
-from map_reduce.jobs.master import job_of
-from map_reduce.jobs.masters import Masters
-from map_reduce.jobs.surroundings import (
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_outputs
+from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
+from map_reduce.jobs.history import Hearsay, History, past_of_record
+from map_reduce.jobs.master.context import Changes, Directory, Leases, Surroundings, inquire
+from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.steps import (
     AskEach,
     AskNode,
-    Changes,
     Crew,
-    Directory,
     FetchBlock,
-    Leases,
     PutFile,
     Steps,
     StoreBlock,
-    Surroundings,
     TakeTurn,
     Wish,
     in_one,
-    inquire,
 )
-from map_reduce.jobs.tasks import NodeSlots, past_of_record
 from map_reduce.messages import (
     AcceptNodes,
     AdoptJob,
@@ -152,7 +149,7 @@ from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import Repair
-    from map_reduce.jobs.holds import Holds
+    from map_reduce.jobs.master.long_poll import Holds
     from map_reduce.ring.service import Ring
     from map_reduce.server.alone import LoneRepair, LoneRing
     from map_reduce.server.health import LastRing, Vitals
@@ -229,7 +226,7 @@ def sees(stamp: FileStamp) -> bool:
 
 
 # ----------------------------------------------------------------------
-# Carry out the steps of masters, watchers and attempts (``jobs/surroundings.py``).
+# Carry out the steps of masters, watchers and attempts (``jobs/steps.py``).
 
 
 T = TypeVar("T")
@@ -670,7 +667,10 @@ class Node:
         if self._near is None:
             self._enter_alone()
             return
-        from map_reduce.jobs.holds import Holds, holds_max  # late: see _build
+        from map_reduce.jobs.master.long_poll import (
+            Holds,  # late: see _build
+            holds_max,  # late: see _build
+        )
         from map_reduce.server.founding import NamedSeeds, join_or_found
         from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
 

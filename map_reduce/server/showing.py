@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.jobs.attempts import TaskOutputs
+from map_reduce.jobs.executor.output import TaskOutputs
 from map_reduce.messages import (
     GetJob,
     GetNode,

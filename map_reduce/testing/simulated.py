@@ -2,7 +2,7 @@
 
 Masters, schedulers, journals, watchers, attempts and records run the code of a real node, in the
 world of ``world.py``. The worker processes, and the fetching of map outputs, are simulated. The
-driver carries out the steps of jobs (``jobs/surroundings.py``) and of records
+driver carries out the steps of jobs (``jobs/steps.py``) and of records
 (``records/paxos.py``).
 
 A plan is a list of faults and other events from outside. So a plan that fails can be made smaller
@@ -54,27 +54,26 @@ from map_reduce.execution.batches import batches_of
 from map_reduce.execution.functions import LoadedFunctions, prepared
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import Tracker
-from map_reduce.jobs.attempts import Attempts
-from map_reduce.jobs.fetching import LostSource
-from map_reduce.jobs.ledger import partitions_for
-from map_reduce.jobs.masters import Masters, Specifications
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.surroundings import (
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.executor.fetch import LostSource
+from map_reduce.jobs.master.context import Changes, Leases, Surroundings, inquire
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.watcher import Specifications
+from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
+from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.steps import (
     AskEach,
     AskNode,
-    Changes,
     Crew,
     FetchBlock,
-    Leases,
     PutFile,
     Steps,
     StoreBlock,
-    Surroundings,
     TakeTurn,
     Wish,
-    inquire,
 )
-from map_reduce.jobs.tasks import JobEnd, JobState, NodeSlots, decode_parts
 from map_reduce.messages import (
     OVER,
     Answer,

@@ -358,7 +358,7 @@ class ConnectionServer:
 # ----------------------------------------------------------------------
 # Held answers: the wait of the answering side, and the signs of life for the calling side.
 #
-# While a request is held (``jobs/holds.py``), the thread of its connection waits for news.
+# While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
 # Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
 # frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
 # killed node at once, because the system closes the node's sockets.

@@ -12,29 +12,26 @@ from itertools import chain, pairwise
 from operator import add
 from typing import Any
 
-from map_reduce.jobs.nodes import Needs
-from map_reduce.jobs.retries import backups_max
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.placement import Needs
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.speculation import backups_max
+from map_reduce.jobs.scheduling.stored import FinalWin, JobEnd, MapWin, Trouble
+from map_reduce.jobs.scheduling.tasks import (
     Attempt,
     Commit,
     Committed,
     Effect,
     Event,
     FinalTask,
-    FinalWin,
     Finish,
-    JobEnd,
     JobPhase,
     MapTask,
-    MapWin,
     ReduceTask,
     Start,
     Stop,
     TakenOver,
     Task,
     TaskState,
-    Trouble,
 )
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member

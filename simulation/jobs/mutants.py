@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.jobs import attempts, ledger, master, masters, scheduler
-from map_reduce.jobs import attempts as kept
-from map_reduce.jobs.tasks import Finish
+from map_reduce.jobs.executor import state
+from map_reduce.jobs.master import journal, master, watcher
+from map_reduce.jobs.scheduling import ledger, recovery, scheduler
+from map_reduce.jobs.scheduling.tasks import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
 from map_reduce.transport import peers
@@ -83,24 +84,24 @@ def _first_only(plain: Callable[..., Any]) -> Callable[..., Any]:
 
 MUTANTS: dict[str, JobMutant] = {
     "reduce-before-the-ledger": JobMutant(
-        ledger.Commits, "maps_written", property(lambda self: True)
+        recovery.Commits, "maps_written", property(lambda self: True)
     ),
     "tell-the-end-at-once": JobMutant(
         scheduler.JobScheduler, "_end", _told_at_once(scheduler.JobScheduler._end)
     ),
     "nobody-takes-over": JobMutant(
-        masters.JobWatch, "step", lambda self, *given: masters.WatchStep.REST
+        watcher.JobWatch, "step", lambda self, *given: watcher.WatchStep.REST
     ),
-    "a-cancel-is-not-passed-on": JobMutant(masters.Watcher, "cancel", lambda *given, **how: True),
-    "outcomes-are-not-kept": JobMutant(kept.KeptOutcomes, "keep", lambda self, *given: None),
+    "a-cancel-is-not-passed-on": JobMutant(watcher.Watcher, "cancel", lambda *given, **how: True),
+    "outcomes-are-not-kept": JobMutant(state.KeptOutcomes, "keep", lambda self, *given: None),
     "nothing-is-adopted": JobMutant(scheduler, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
-        attempts.Services, "reported", _whoever_took_it(attempts.Services.reported)
+        state.Services, "reported", _whoever_took_it(state.Services.reported)
     ),
     "the-ledger-is-not-read": JobMutant(
-        master.Journal, "read_ledger", _forgetful(master.Journal.read_ledger)
+        journal.Journal, "read_ledger", _forgetful(journal.Journal.read_ledger)
     ),
-    "a-takeover-forgets-the-bounds": JobMutant(scheduler, "restore", _boundless(ledger.restore)),
+    "a-takeover-forgets-the-bounds": JobMutant(scheduler, "restore", _boundless(recovery.restore)),
     "a-useless-output-is-made-as-before": JobMutant(
         ledger.Ledger, "work", _as_at_first(ledger.Ledger.work)
     ),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from itertools import pairwise
 
-from map_reduce.jobs.tasks import JobEnd
+from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     BlockRef,
     BlockText,

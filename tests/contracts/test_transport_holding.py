@@ -10,8 +10,8 @@ import pytest
 from transport_world import PATIENCE_S, World, ask
 
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.holds import Holds, RequestHold
-from map_reduce.jobs.surroundings import Changes
+from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.long_poll import Holds, RequestHold
 from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
 from map_reduce.transport import pyro as pyro_holding
 

@@ -19,8 +19,8 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable
 from map_reduce.job import Job
-from map_reduce.jobs.master import JobMaster
-from map_reduce.jobs.masters import Masters
+from map_reduce.jobs.master.master import JobMaster
+from map_reduce.jobs.master.registry import Masters
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 

@@ -20,7 +20,7 @@ from map_reduce.client.inputs import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ConfigError, JobLostError, MapError, ProtocolError
 from map_reduce.job import Job
-from map_reduce.jobs.master import JobMaster
+from map_reduce.jobs.master.master import JobMaster
 from map_reduce.messages import GetPastJobs, ListPastJobs, Message
 from map_reduce.messages.identifiers import Address
 

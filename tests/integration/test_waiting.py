@@ -21,7 +21,7 @@ from map_reduce.client.inputs import read_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
-from map_reduce.jobs import holds
+from map_reduce.jobs.master import long_poll
 from map_reduce.messages import GetCheck, GetJob, JobStatus, Message, Ping, Pong
 from map_reduce.server.access import Access
 from map_reduce.server.configs import NodeConfig
@@ -167,7 +167,7 @@ def test_the_verdict_on_functions_takes_one_request_too(
 @pytest.fixture
 def crowded(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     """A node that holds few requests."""
-    monkeypatch.setattr(holds, "HOLDS_MAX", HOLDS_FEW)
+    monkeypatch.setattr(long_poll, "HOLDS_MAX", HOLDS_FEW)
     node = Node(PyroTransport(credentials()), config=NodeConfig(slots=1))
     yield node
     node.close()

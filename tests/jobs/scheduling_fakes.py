@@ -12,16 +12,16 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.ledger import partitions_for
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.tasks import (
     AttemptRefused,
     AttemptTaken,
     Commit,
     Committed,
     Effect,
     Event,
-    JobEnd,
     NodesKnown,
     NodeSlots,
     Start,

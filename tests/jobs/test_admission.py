@@ -2,8 +2,13 @@
 
 from scheduling_fakes import member
 
-from map_reduce.jobs.admission import SEATED_IDLE_S_MAX, SEATED_S_MAX, SEATED_WORK_S_MAX, SEATS
-from map_reduce.jobs.attempts import NO_FUNCTIONS, Services
+from map_reduce.jobs.executor.admission import (
+    SEATED_IDLE_S_MAX,
+    SEATED_S_MAX,
+    SEATED_WORK_S_MAX,
+    SEATS,
+)
+from map_reduce.jobs.executor.state import NO_FUNCTIONS, Services
 from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, Rest, StartAttempt
 
 ME = member(1)

@@ -10,8 +10,8 @@ import pytest
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import DiskBlockStore, TieredBlockStore
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.attempts import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX, Attempts
-from map_reduce.jobs.fetching import Fetcher, Links
+from map_reduce.jobs.executor.executor import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX, Attempts
+from map_reduce.jobs.executor.fetch import Fetcher, Links
 from map_reduce.messages import (
     AdoptJob,
     Answers,

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
-from map_reduce.jobs.retries import backups_max
-from map_reduce.jobs.tasks import AttemptTaken, Stop
+from map_reduce.jobs.scheduling.speculation import backups_max
+from map_reduce.jobs.scheduling.tasks import AttemptTaken, Stop
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
 
 A, B, C = member(1), member(2), member(3)

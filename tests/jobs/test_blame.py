@@ -14,8 +14,8 @@ from scheduling_fakes import (
     sizes_of,
 )
 
-from map_reduce.jobs.retries import KNOWN_BAD_MAX
-from map_reduce.jobs.tasks import AttemptRefused
+from map_reduce.jobs.scheduling.retries import KNOWN_BAD_MAX
+from map_reduce.jobs.scheduling.tasks import AttemptRefused
 from map_reduce.messages import (
     AttemptEnded,
     BadRecord,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.jobs.surroundings import Changes
+from map_reduce.jobs.master.context import Changes
 from map_reduce.server.access import Hearing
 
 LONG_S = 60.0

@@ -2,8 +2,8 @@
 
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
 
-from map_reduce.jobs.ledger import GATHER_S, GATHERED_MAX
-from map_reduce.jobs.tasks import Cancel, Committed
+from map_reduce.jobs.scheduling.recovery import GATHER_S, GATHERED_MAX
+from map_reduce.jobs.scheduling.tasks import Cancel, Committed
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
 
 A, B, C = member(1), member(2), member(3)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.fetching import (
+from map_reduce.jobs.executor.shuffle_plan import (
     BYTES_MAX,
     BYTES_MIN,
     QUICK_S,

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.fetching import FetchPlan
+from map_reduce.jobs.executor.shuffle_plan import FetchPlan
 from map_reduce.messages import RANGES_MAX, ReduceWork, Source
 from map_reduce.messages.identifiers import Address
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
-from map_reduce.jobs.ledger import spread
+from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import (
     BlockItems,
     BlockRef,

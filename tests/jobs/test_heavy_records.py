@@ -14,7 +14,7 @@ import pytest
 from scheduling_fakes import job, member, scheduler_of
 
 from map_reduce.execution.work_stealing import LOOK_AFTER_S, is_heavy
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.tasks import (
     AttemptTaken,
     Commit,
     Committed,

@@ -20,18 +20,16 @@ from map_reduce.jobs.history import (
     NEW,
     NEWS_S,
     NEWS_SOON_S,
-    Hearsay,
-    History,
-)
-from map_reduce.jobs.tasks import (
     PAST_BYTES_MAX,
     Heard,
-    NodeSlots,
+    Hearsay,
+    History,
     encoded,
     fingers,
     news_from,
     past_job_of,
 )
+from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     BadRecord,

@@ -6,14 +6,14 @@ import resource
 
 import pytest
 
-from map_reduce.jobs.holds import (
+from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.long_poll import (
     DESCRIPTORS_EACH,
     HOLDS_MAX,
     Holds,
     RequestHold,
     holds_max,
 )
-from map_reduce.jobs.surroundings import Changes
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Message, Ping, Request
 
 

@@ -7,14 +7,15 @@ import pytest
 from record_ring import GONE_AFTER_S, Clock, RecordRing
 
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master import (
+from map_reduce.jobs.master.journal import (
     BEARING_AFTER_S,
     BEARING_AGAIN_S,
     BORN_AT_A_TIME_MAX,
     Fenced,
     Journal,
 )
-from map_reduce.jobs.tasks import Commit, JobEnd, Shard, labels
+from map_reduce.jobs.scheduling.stored import JobEnd, Shard, labels
+from map_reduce.jobs.scheduling.tasks import Commit
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth

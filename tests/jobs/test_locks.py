@@ -12,10 +12,11 @@ import pytest
 from guards import guard, guarded
 from simulated_ring import after, cut_off, masters_of, run_of
 
-from map_reduce.jobs import masters
-from map_reduce.jobs.attempts import Attempts
-from map_reduce.jobs.master import JobMaster
-from map_reduce.jobs.masters import JobWatch, Masters, Watcher
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.master import registry, watcher
+from map_reduce.jobs.master.master import JobMaster
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.watcher import JobWatch, Watcher
 from map_reduce.messages import (
     AttemptId,
     CheckFunctions,
@@ -96,8 +97,8 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     after(Watcher, watch)
     after(Masters, lambda self: guard(self, self._lock, "_jobs", "_released"))
     after(Masters, found.append)
-    monkeypatch.setattr(masters, "JobMaster", GuardedMaster)
-    monkeypatch.setattr(masters, "JobWatch", GuardedWatch)
+    monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
+    monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
     return found
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import io
 
 from map_reduce.client.progress import LivePrints, Unrepeated
-from map_reduce.jobs import attempts
-from map_reduce.jobs.attempts import TaskOutputs
+from map_reduce.jobs.executor import output
+from map_reduce.jobs.executor.output import TaskOutputs
 from map_reduce.messages import GetOutput, WrittenLine
 
 
@@ -40,7 +40,7 @@ def test_the_first_lines_and_the_latest_are_kept_and_what_was_cut_is_told() -> N
 
 
 def test_the_jobs_that_were_quiet_for_longest_are_forgotten(monkeypatch) -> None:
-    monkeypatch.setattr(attempts, "JOBS_BYTES_MAX", 10_000)
+    monkeypatch.setattr(output, "JOBS_BYTES_MAX", 10_000)
     of = TaskOutputs()
     for number in range(100):
         of.add(f"job {number}", [line(0, "x" * 1000)])

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from scheduling_fakes import items, job
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.ledger import (
+from map_reduce.jobs.scheduling.ledger import (
     CELLS_MAX,
     PARTITIONS_MAX,
     REDUCE_TASK_BYTES_MAX,

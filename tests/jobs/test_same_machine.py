@@ -11,7 +11,7 @@ import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore, TieredBlockStore
-from map_reduce.jobs.fetching import (
+from map_reduce.jobs.executor.fetch import (
     FILE_BYTES_MIN,
     Links,
     Shuffling,

@@ -21,11 +21,7 @@ from scheduling_fakes import (
     scheduler_of,
 )
 
-from map_reduce.jobs.tasks import (
-    AttemptRefused,
-    AttemptTaken,
-    Cancel,
-)
+from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Cancel
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,

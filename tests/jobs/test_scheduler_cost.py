@@ -5,14 +5,7 @@ from collections import deque
 
 from scheduling_fakes import items, job, member, scheduler_of
 
-from map_reduce.jobs.tasks import (
-    Commit,
-    Committed,
-    Finish,
-    NodesKnown,
-    NodeSlots,
-    Start,
-)
+from map_reduce.jobs.scheduling.tasks import Commit, Committed, Finish, NodesKnown, NodeSlots, Start
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,

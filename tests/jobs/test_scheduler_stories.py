@@ -19,7 +19,7 @@ from scheduling_fakes import (
 )
 
 from map_reduce import errors
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.tasks import (
     AttemptRefused,
     AttemptTaken,
     Cancel,

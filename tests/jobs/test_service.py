@@ -2,7 +2,7 @@
 
 from itertools import count
 
-from map_reduce.jobs.attempts import SIGNS_AT_ONCE_MAX, Services
+from map_reduce.jobs.executor.state import SIGNS_AT_ONCE_MAX, Services
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,

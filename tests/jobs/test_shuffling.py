@@ -18,20 +18,23 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.jobs import fetching
-from map_reduce.jobs.fetching import (
-    BYTES_MIN,
-    SLOW_S,
+from map_reduce.jobs.executor import fetch as fetching
+from map_reduce.jobs.executor import shuffle_plan
+from map_reduce.jobs.executor.fetch import (
     THREADS_MAX,
-    TIMEOUT_LARGE_S,
-    TIMEOUT_S,
-    UNDER_WAY_MAX,
     Fetcher,
-    FetchPlan,
     Links,
     LostSource,
     Shuffling,
     ranges_of,
+)
+from map_reduce.jobs.executor.shuffle_plan import (
+    BYTES_MIN,
+    SLOW_S,
+    TIMEOUT_LARGE_S,
+    TIMEOUT_S,
+    UNDER_WAY_MAX,
+    FetchPlan,
 )
 from map_reduce.messages import (
     AttemptId,
@@ -239,7 +242,9 @@ class GuardedHaul(fetching._Haul):
 @pytest.fixture
 def world(tmp_path, monkeypatch):
     monkeypatch.setattr(fetching, "_Haul", GuardedHaul)
-    monkeypatch.setattr(fetching, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived"))
+    monkeypatch.setattr(
+        shuffle_plan, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived")
+    )
     with ExitStack() as closing:
         made = World(closing, tmp_path)
         guard(made.links, made.links._lock, "_paces")

@@ -1,6 +1,6 @@
 import pytest
 
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.tasks import (
     FINAL_TASK_TRANSITIONS,
     JOB_TRANSITIONS,
     MAP_TASK_TRANSITIONS,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
-from map_reduce.jobs.surroundings import TELL_TRIES, tell
+from map_reduce.jobs.steps import TELL_TRIES, tell
 from map_reduce.messages import Done, EndJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.node import ThreadDriver

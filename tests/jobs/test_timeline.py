@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
-from map_reduce.jobs.figures import TimelineKeeper
-from map_reduce.jobs.nodes import NodeState
-from map_reduce.jobs.tasks import Attempt, MapTask
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.jobs.scheduling.timeline import TimelineKeeper
 from map_reduce.messages import AttemptId, Span, Timeline
 
 NODE = NodeState(member(1), slots=2, reader=True, heard_s=0.0)

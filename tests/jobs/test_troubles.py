@@ -4,8 +4,8 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, failed_at, items, job, member, scheduler_of
 
-from map_reduce.jobs.ledger import GATHER_S
-from map_reduce.jobs.tasks import TROUBLES_BYTES_MAX, Shard
+from map_reduce.jobs.scheduling.recovery import GATHER_S
+from map_reduce.jobs.scheduling.stored import TROUBLES_BYTES_MAX, Shard
 from map_reduce.messages import AttemptEnded, TaskRules
 
 A, B, C = member(1), member(2), member(3)

@@ -10,16 +10,12 @@ import msgspec
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening
-from map_reduce.jobs import masters as module
-from map_reduce.jobs.masters import TTL_STAGGER_S, Watcher
-from map_reduce.jobs.surroundings import (
-    AskNode,
-    Changes,
-    FetchBlock,
-    Leases,
-    Surroundings,
-)
-from map_reduce.jobs.tasks import JobEnd, JobState, NodeSlots
+from map_reduce.jobs.master import registry, watcher
+from map_reduce.jobs.master.context import Changes, Leases, Surroundings
+from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState
+from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.steps import AskNode, FetchBlock
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -162,12 +158,12 @@ class World:
 def world(monkeypatch):
     """Every change of what is known of a job is made with the watcher's lock held."""
 
-    class Guarded(module._Watched):
+    class Guarded(watcher._Watched):
         def __setattr__(self, name, value):
             assert world.watcher._lock.locked(), f"{name} is changed without the lock"
             super().__setattr__(name, value)
 
-    monkeypatch.setattr(module, "_Watched", Guarded)
+    monkeypatch.setattr(watcher, "_Watched", Guarded)
     world = World()
     return world
 
@@ -185,7 +181,7 @@ def test_a_master_whose_process_has_ended_is_followed_at_once(world):
 
 
 def test_a_job_that_cannot_be_watched_is_logged_once_each_time(world, caplog):
-    caplog.set_level("INFO", module.__name__)
+    caplog.set_level("INFO", registry.__name__)
     for times in (1, 2):
         world.readable, world.epoch = False, None
         world.rounds(2 * LEASE_S)

@@ -15,7 +15,7 @@ from message_samples import sample
 from map_reduce import ServerInterface
 from map_reduce.client.page import ScriptsShown
 from map_reduce.errors import JobLostError
-from map_reduce.jobs.attempts import TaskOutputs
+from map_reduce.jobs.executor.output import TaskOutputs
 from map_reduce.messages import (
     GetJob,
     GetNode,

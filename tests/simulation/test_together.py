@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.jobs.masters import Masters
+from map_reduce.jobs.master.registry import Masters
 from simulation.jobs.mutants import mutated
 from simulation.together import carry_out, draw_plan, main
 

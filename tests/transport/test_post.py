@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
-from map_reduce.jobs.master import Orders
-from map_reduce.jobs.tasks import AttemptRefused, AttemptTaken, Start, Stop
+from map_reduce.jobs.master.master import Orders
+from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Start, Stop
 from map_reduce.messages import (
     Answers,
     AttemptId,

@@ -28,8 +28,8 @@ from pyro_by_hand import (
 )
 
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.jobs.holds import Holds
-from map_reduce.jobs.surroundings import Changes
+from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.long_poll import Holds
 from map_reduce.messages import Done, GetJob, Message, Ping, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import pyro as pyro_holding

@@ -1,38 +1,4 @@
-"""Runs the masters of this node's jobs, watches other masters, and takes over from silent ones.
-
-An ended job is kept with its result until the client releases it or ``result_ttl_s`` have passed.
-
-The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
-once in a round for all its jobs. Records are read in other threads, since that can take long
-(``jobs/surroundings.py``). Handlers answer from the watcher's memory. If a job has ended and its
-master is gone, its record is read when a client asks.
-
-When the time to live of an ended job is over, the first watcher whose turn it is deletes the job
-everywhere. Its master cannot do this if it has died.
-
-**When a node takes over** (:class:`JobWatch`)::
-
-    the master answers ─▶ do nothing
-    it is silent, or says that it is not the master
-        └─▶ read the job's record
-              it has changed since it was last read ─▶ a master is at work: start again
-              it has not, for as long as the lease  ─▶ take over
-
-- The master renews its lease by writing the record, so a watcher that cannot reach the master still
-  sees in the record that it is at work. So two nodes that can't reach each other don't keep taking
-  a job from one another.
-- A master answers only while it can write to the record. If it has lost the record's members, it
-  must not stop watchers that can still reach them.
-- The length of a lease affects only speed, not correctness. A watcher counts the seconds by its own
-  clock, from its own first look; the compare-and-set of the epoch decides which node takes over.
-- Watchers are *staggered* by their rank among the nodes that could take over, as this watcher sees
-  them. So usually one tries and the others see its success. If two try at once, one of them only
-  wastes a write.
-- A watcher does not wait for a master that has resigned, that was restarted and does not know the
-  job, or whose address refuses connections.
-- The record contains the length of the lease: a master of many jobs renews each lease less often. A
-  watcher that runs late itself waits longer, since it may be the slow one.
-"""
+"""Watches the masters of other nodes' jobs, and takes over from a silent one."""
 
 from __future__ import annotations
 
@@ -46,25 +12,12 @@ from typing import Protocol
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
-from map_reduce.jobs.master import WITHIN_S, JobMaster, job_of, read_specification
-from map_reduce.jobs.surroundings import (
-    AskNode,
-    Crew,
-    FetchBlock,
-    Steps,
-    Surroundings,
-    tell,
-)
-from map_reduce.jobs.tasks import (
-    Cancel,
-    JobEnd,
-    JobState,
-    NodesKnown,
-    NodeSlots,
-    decode_parts,
-    parts_from,
-    past_of_record,
-)
+from map_reduce.jobs.history import past_of_record
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.journal import WITHIN_S
+from map_reduce.jobs.master.master import job_of, read_specification
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
+from map_reduce.jobs.steps import AskNode, Crew, FetchBlock, Steps, tell
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
@@ -73,7 +26,6 @@ from map_reduce.messages import (
     AttemptsRunning,
     BlockRef,
     Busy,
-    Done,
     EndJob,
     GetJob,
     GetTasks,
@@ -82,10 +34,8 @@ from map_reduce.messages import (
     JobStatus,
     JobsWatched,
     Message,
-    No,
     NoJob,
     Progress,
-    ReleaseJob,
     WatchJobs,
     names,
 )
@@ -182,8 +132,8 @@ VIEWS_MAX = 64
 """How many ended jobs' records to remember: those that were asked for last."""
 
 LINES_MAX = 1000
-
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 1.0
+
 JOBS_PER_S_MAX = 1000
 """Jobs that each watcher checks a second, up to 1,000. Masters of many have longer leases too."""
 
@@ -566,215 +516,3 @@ def _age_s(ending: JobEnd) -> float:
     stopped. The clocks of nodes differ a little, so a short time counts as none."""
     age_s = time.time() - ending.ended_at_s if ending.ended_at_s else 0.0
     return age_s if age_s > AGE_S_MIN else 0.0
-
-
-COUNTING_JOBS_MAX = 100
-"""Only the latest jobs show their counters in the list, which limits the size of the reply."""
-TICK_S_MIN, TICK_S_MAX = 0.25, 1.0
-TICKS_PER_S_MAX = 200
-"""Ticks a second of all jobs together, for up to 200 jobs."""
-
-CANCELLED = "the job was cancelled"
-RELEASED = "the job was released before its end"
-
-
-class Masters:
-    """Holds the masters of the jobs that this node runs.
-
-    Args:
-        result_ttl_s: how long an ended job is kept for its client.
-    """
-
-    def __init__(self, around: Surroundings, store: Specifications, *, result_ttl_s: float) -> None:
-        self._around = around
-        self._result_ttl_s = result_ttl_s
-        self._lock = threading.Lock()
-        self._jobs: dict[str, JobMaster] = {}
-        self._released: set[str] = set()  # forgotten as soon as they have ended
-        self._closed = False
-        self._is_ticking = False
-        self.watcher = Watcher(
-            around,
-            store,
-            result_ttl_s=result_ttl_s,
-            is_mine=lambda job_id: self._job(job_id) is not None,
-            take_over=self._begin,
-        )
-
-    # ------------------------------------------------------------------ requests
-
-    def submit(self, job_id: str, spec: BlockRef) -> Message:
-        if self._closed:
-            return No("this node is leaving")
-        if not self.watcher.over_here(job_id):
-            self._begin(job_id, spec, 0)
-        return Done()
-
-    def _begin(self, job_id: str, spec: BlockRef, seen_epoch: int) -> None:
-        with self._lock:
-            if job_id in self._jobs or self._closed:
-                return
-            job = JobMaster(self._around, job_id, spec, seen_epoch, self._left)
-            self._jobs[job_id] = job
-        job.begin()
-
-    def _left(self, job: JobMaster, lease: Lease | None) -> None:
-        with self._lock:
-            if self._jobs.get(job.job_id) is job:
-                del self._jobs[job.job_id]
-        note = ""
-        if lease is not None and job.was_master:
-            note = f"was master in epoch {lease.epoch - 1}; {lease.master} has taken over"
-        self.watcher.left(job.job_id, lease, note)
-        self._around.changes.note(job.job_id)
-
-    def of(self, job_id: str) -> JobMaster | Watcher:
-        """Who answers requests about a job: its master here, or the watcher."""
-        return self._job(job_id) or self.watcher
-
-    def has_news(self, message: GetJob) -> bool:
-        """Whether the answer is ready: see :class:`GetJob`."""
-        job = self._job(message.job_id)
-        return job is None or job.ended_s is not None or (job.is_claimed and not message.begun)
-
-    def cancel(self, job_id: str) -> Message:
-        """Cancel a job. An ended job stays as it is."""
-        job = self._job(job_id)
-        # Also write it to the record: this node may not be the master yet, or no longer.
-        known = self.watcher.cancel(job_id, CANCELLED)
-        if job is not None:
-            return Done() if job.put(Cancel(CANCELLED)) else Busy()
-        return Done() if known else NoJob(job_id)
-
-    def release(self, message: ReleaseJob) -> Message:
-        """Forget a job. If it still runs, cancel it first.
-
-        A job without a master is forgotten at once, because it may never get one.
-        """
-        job_id = message.job_id
-        job = self._job(job_id)
-        if job is None:
-            begun = self.watcher.has_begun(job_id)
-            if not (begun and self.watcher.cancel(job_id, RELEASED, release=True)):
-                self._forget(job_id)  # some node may have blocks of it
-            return Done()
-        if job.ended_s is None and job.is_claimed:
-            with self._lock:
-                self._released.add(job_id)
-            self.watcher.cancel(job_id, RELEASED, release=True)
-            return Done() if job.put(Cancel(RELEASED)) else Busy()
-        self._forget(job_id)
-        return Done()
-
-    def _forget(self, job_id: str) -> None:
-        with self._lock:
-            job = self._jobs.pop(job_id, None)
-            self._released.discard(job_id)
-        past = b""
-        if job is not None:
-            self._drop(job)
-            if (message := job.take_last_word()) is not None:
-                past = message.past
-        self._around.tell_nodes(EndJob(job_id, blocks=True, past=past))
-
-    def _drop(self, job: JobMaster) -> None:
-        job.drop()
-        self._around.changes.note(job.job_id)
-
-    def watched(self, message: WatchJobs) -> Message:
-        return JobsWatched(tuple(map(self.epoch_of, message.job_ids)))
-
-    def epoch_of(self, job_id: str) -> int:
-        """The epoch in which this node is or becomes master; else 0, ``OVER`` or ``CUT_OFF``."""
-        job = self._job(job_id)
-        if job is None:
-            return OVER if self.watcher.over_here(job_id) else 0
-        return job.epoch_in_force if job.ended_s is None else OVER
-
-    def lines(self) -> tuple[JobLine, ...]:
-        with self._lock:
-            jobs = list(self._jobs.values())
-        oldest = len(jobs) - COUNTING_JOBS_MAX
-        return tuple(job.line(counters=at >= oldest) for at, job in enumerate(jobs))
-
-    def _job(self, job_id: str) -> JobMaster | None:
-        with self._lock:
-            return self._jobs.get(job_id)
-
-    # ------------------------------------------------------------------ the node's own events
-
-    def nodes_changed(self, nodes: tuple[NodeSlots, ...]) -> None:
-        with self._lock:
-            jobs = list(self._jobs.values())
-        for job in jobs:
-            job.put(NodesKnown(nodes))
-
-    def over(self, job_id: str, *, blocks: bool) -> None:
-        """Note that a job has ended. With ``blocks``, forget it and delete its blocks."""
-        self.watcher.over(job_id, blocks=blocks)
-        if blocks:
-            with self._lock:
-                job = self._jobs.pop(job_id, None)
-            if job is not None:
-                self._drop(job)
-                job.tell_of_end()
-
-    @property
-    def tick_s(self) -> float:
-        """The time between two ticks. It grows with the number of jobs, as each tick does."""
-        return min(TICK_S_MAX, max(TICK_S_MIN, len(self._jobs) / TICKS_PER_S_MAX))
-
-    def tick(self) -> None:
-        """Renew leases that are due, and let schedulers notice slow attempts.
-
-        One thread handles all jobs: waking a thread for each would cost far more than their work.
-        """
-        with self._lock:
-            jobs = [job for job in self._jobs.values() if job.ended_s is None]
-            if self._is_ticking or not jobs:
-                return
-            self._is_ticking = True
-        self._around.run(Crew.EVENTS, self._tick_all(jobs))
-
-    def _tick_all(self, jobs: Iterable[JobMaster]) -> Steps[None]:
-        try:
-            for job in jobs:
-                yield from job.tick()
-        finally:
-            self._is_ticking = False
-
-    def tell_of_ends(self) -> None:
-        """Tell all nodes of the jobs that have ended since the last call and are still kept."""
-        with self._lock:
-            ended = [job for job in self._jobs.values() if job.ended_s is not None]
-        for job in ended:
-            job.tell_of_end()
-
-    def forget_expired(self) -> None:
-        """Release jobs whose results were not fetched in time, and those that clients released.
-
-        A released job whose end cannot be written, since its record has lost its majority, is
-        forgotten too.
-        """
-        now_s = self._around.clock.now_s()
-        with self._lock:
-            jobs = list(self._jobs.values())
-            released = set(self._released)
-        for job in jobs:
-            if job.job_id in released and (job.ended_s is not None or job.is_stuck):
-                self._forget(job.job_id)
-            elif job.ended_s is None:
-                continue
-            elif now_s - job.ended_s > (ttl_s := job.result_ttl_s or self._result_ttl_s):
-                log.info("results of job %s were kept for %g s", job.job_id, ttl_s)
-                self._forget(job.job_id)
-
-    def close(self) -> None:
-        """End all masters. Other nodes take over the jobs that have not ended."""
-        with self._lock:
-            self._closed = True
-            jobs = list(self._jobs.values())
-        for job in jobs:
-            job.close()
-            job.tell_of_end()
-        self._around.close()

@@ -11,7 +11,7 @@ moment, all its shards are written once at its start, a few at a time, long befo
 anything. From then on they move away from lost nodes.
 
 **The master** passes events to the job's scheduler and carries out its decisions. Only the
-scheduler (``jobs/scheduler.py``) decides. Its events come from the node's handlers, which
+scheduler (``jobs/scheduling/scheduler.py``) decides. Its events come from the node's handlers, which
 put them in the job's queue; from the answers to its orders; from the directory of nodes; from the
 journal, when a batch is written; and from the clock.
 
@@ -26,7 +26,7 @@ The node's masters share a pool of threads. One thread at a time handles a job's
 job without events has no thread. On a node that is alone (``Surroundings.alone``), the thread that
 brings an event also handles it. So a small job needs no second thread, which would have to wait for
 the interpreter's lock each time, and the user's script can hold that lock for seconds. Slow work is
-written as steps (``jobs/surroundings.py``), so the simulator of jobs can run this master too.
+written as steps (``jobs/steps.py``), so the simulator of jobs can run this master too.
 
 This thread never waits for a record, so a slow ledger delays no decision. Other threads write the
 batches, one at a time, and retry while the record's members cannot be reached. The lease is not
@@ -41,26 +41,21 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
-from map_reduce.jobs.ledger import check_cut
-from map_reduce.jobs.scheduler import JobScheduler
-from map_reduce.jobs.surroundings import (
-    AskEach,
-    Crew,
-    FetchBlock,
-    OrderPost,
-    Steps,
-    StoreBlock,
-    Surroundings,
-    TakeTurn,
-    bits_of,
+from map_reduce.jobs.history import past_job
+from map_reduce.jobs.master.context import OrderPost, Surroundings
+from map_reduce.jobs.master.journal import Fenced, Journal
+from map_reduce.jobs.scheduling.ledger import check_cut
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import (
+    JobEnd,
+    parts_from,
 )
-from map_reduce.jobs.tasks import (
-    PARTS_BYTES_MAX,
+from map_reduce.jobs.scheduling.tasks import (
     AttemptRefused,
     AttemptTaken,
     Cancel,
@@ -68,25 +63,15 @@ from map_reduce.jobs.tasks import (
     Committed,
     Effect,
     Event,
-    FinalWin,
     Finish,
-    JobEnd,
-    JobState,
-    MapWin,
     NodesKnown,
-    Shard,
     Start,
     Stop,
     TakenOver,
     Tick,
-    Trouble,
     Written,
-    encode_parts,
-    labels,
-    part_bytes,
-    parts_from,
-    past_job,
 )
+from map_reduce.jobs.steps import AskEach, Crew, FetchBlock, Steps, bits_of
 from map_reduce.messages import (
     CUT_OFF,
     SPEC_BYTES_MAX,
@@ -119,214 +104,18 @@ from map_reduce.messages import (
     StartAttempt,
     StopAttempt,
     Tally,
-    names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
-from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
-from map_reduce.records.paxos import Birth, Settled
-from map_reduce.records.steps import ChangeRecord, FindSilent, Pause
-from map_reduce.transport import Clock
+from map_reduce.records.lease import Lease
+from map_reduce.records.paxos import Birth
+from map_reduce.records.steps import Pause
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
+
 T = TypeVar("T")
-P = ParamSpec("P")
-
-WITHIN_S = 2.0
-"""The time limit for a call about a record. If it is exceeded, the master tries again later."""
-
-RESIGN_WITHIN_S = 0.5
-"""A master that leaves is in a hurry, and perhaps all other nodes leave too."""
-
-BEARING_AFTER_S = 0.5
-"""If a job ends this soon after its first task has started, its empty shards are never written."""
-
-BEARING_AGAIN_S = 5.0
-"""The pause after a shard could not be written."""
-
-BORN_AT_A_TIME_MAX = 16
-"""Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
-
-
-class Fenced(ClusterError):
-    """Another master has taken over, as ``lease`` shows."""
-
-    def __init__(self, job_id: str, lease: Lease) -> None:
-        super().__init__(f"job {job_id} has another master: {lease.master}, epoch {lease.epoch}")
-        self.lease = lease
-
-
-def in_turn(
-    method: Callable[Concatenate[Journal, P], Steps[T]],
-) -> Callable[Concatenate[Journal, P], Steps[T]]:
-    """Let one thread at a time run steps of a journal."""
-
-    def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
-        yield TakeTurn(journal.lock)
-        try:
-            return (yield from method(journal, *args, **kwargs))
-        finally:
-            journal.lock.release()
-
-    return steps
-
-
-class Journal:
-    """The records of one job; see the module's docstring. Threads take turns.
-
-    Args:
-        lease_s: the length of a lease that is written now.
-    """
-
-    def __init__(
-        self,
-        clock: Clock,
-        birth: Birth,
-        me: Member,
-        lease_s: Callable[[], float],
-    ) -> None:
-        self.wrote_s = clock.now_s()  # when a record last accepted a write
-        self.renewed_s = self.wrote_s  # when the job's own record, with the lease, last did
-        self.lease_s = lease_s()  # as last written
-        self.epoch = 0
-        self.state = JobState()
-        self._clock = clock
-        self._birth = birth
-        self._me = me
-        self._lease_now_s = lease_s
-        self.lock = threading.Lock()
-        self.expects_work = False
-        self._bear_at_s = 0.0
-        self._unborn: list[str] = []  # labels of shards that may not be written yet
-
-    @property
-    def job_id(self) -> str:
-        return self._birth.name
-
-    @in_turn
-    def claim(self, seen_epoch: int) -> Steps[JobState]:
-        """Become the master after the one of ``seen_epoch``. Returns the state in the job's record.
-
-        Raises:
-            Fenced: another node did.
-            Unreachable: no majority of the record's members answers.
-        """
-        lease_s = self._lease_now_s()
-        lease = yield from self._change("", taken_over(seen_epoch, self._me, lease_s))
-        if (lease.epoch, lease.master) != (seen_epoch + 1, self._me):
-            raise Fenced(self.job_id, lease)
-        self.epoch, self.lease_s = lease.epoch, lease_s
-        self.state = JobState.decode(lease.payload)
-        return self.state
-
-    def expect(self, splits: int, partitions: int) -> None:
-        """Note that the job's tasks start. All shards that it can need will be written soon; see
-        the module's docstring."""
-        self.expects_work = True
-        self._bear_at_s = self._clock.now_s() + BEARING_AFTER_S
-        self._unborn = list(reversed([*labels(splits, partitions, partitions)]))
-
-    @in_turn
-    def read_ledger(self, splits: int, partitions: int) -> Steps[Written]:
-        """What earlier masters have committed. They can't add to it. Raises as :meth:`claim`."""
-        cuts = self.state.cuts
-        maps: list[MapWin] = []
-        finals: list[FinalWin] = []
-        troubles: list[Trouble] = []
-        for label in labels(splits, len(cuts or ()), partitions):
-            lease = yield from self._change(label, sealed(self.epoch, self._me))
-            self._check(lease)
-            shard = Shard.decode(lease.payload)
-            maps += shard.maps
-            finals += shard.finals
-            troubles += shard.troubles
-        return Written(cuts, tuple(maps), tuple(finals), tuple(troubles))
-
-    @in_turn
-    def write(self, batch: Commit) -> Steps[None]:
-        """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
-        for label, shard in batch.shards:
-            change = owned(self.epoch, self._me, shard.encode())
-            self._check((yield from self._change(label, change)))
-        if batch.ending is None:
-            yield from self._bear()
-        if batch.cuts is None and batch.ending is None:
-            return
-        state = self.state
-        if batch.cuts is not None:
-            state = msgspec.structs.replace(state, cuts=batch.cuts)
-        if batch.ending is not None:
-            ending = msgspec.structs.replace(batch.ending, ended_at_s=time.time())
-            state = JobState(None, (yield from self._listed(ending)))
-        yield from self._write_state(state)
-
-    @in_turn
-    def renew(self) -> Steps[JobState]:
-        """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
-        yield from self._write_state(self.state)
-        yield from self._bear()
-        return self.state
-
-    @in_turn
-    def resign(self) -> Steps[None]:
-        """Let another node take over at once."""
-        yield from self._change("", resigned(self.epoch, self._me), RESIGN_WITHIN_S)
-
-    def silent(self) -> Steps[tuple[Address, ...]]:
-        """The members of the job's record that don't answer now."""
-        found: tuple[Address, ...] = yield FindSilent(self._birth.record())
-        return found
-
-    def _bear(self) -> Steps[None]:
-        """Write some of the shards that were never written, if that is due.
-
-        If one cannot be written, the job goes on: it may never be needed.
-        """
-        if self._clock.now_s() < self._bear_at_s:
-            return
-        for label in self._unborn[: -BORN_AT_A_TIME_MAX - 1 : -1]:
-            try:
-                lease = yield from self._change(label, sealed(self.epoch, self._me))
-            except ClusterError as error:
-                log.info(
-                    "job %s: its record %s could not be written yet: %s", self.job_id, label, error
-                )
-                self._bear_at_s = self._clock.now_s() + BEARING_AGAIN_S
-                return
-            self._check(lease)
-            self._unborn.pop()
-
-    def _write_state(self, state: JobState) -> Steps[None]:
-        def payload(found: bytes) -> bytes:
-            cancel = JobState.decode(found).cancel
-            return msgspec.structs.replace(state, cancel=cancel).encode()
-
-        lease_s = self._lease_now_s()
-        lease = yield from self._change("", fenced(self.epoch, payload, lease_s))
-        self._check(lease)
-        self.lease_s = lease_s
-        self.state = JobState.decode(lease.payload)
-
-    def _listed(self, ending: JobEnd) -> Steps[JobEnd]:
-        """The ending, with its parts in a block if there are many."""
-        if sum(map(part_bytes, ending.parts)) <= PARTS_BYTES_MAX:
-            return ending
-        name = names.result_parts(self.job_id, self.epoch)
-        ref: BlockRef = yield StoreBlock(name, encode_parts(ending.parts))
-        return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
-
-    def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
-        settled: Settled = yield ChangeRecord(self._birth.record(label), change, within_s)
-        self.wrote_s = self._clock.now_s()
-        if not label:
-            self.renewed_s = self.wrote_s
-        return Lease.decode(settled.state.value)
-
-    def _check(self, lease: Lease) -> None:
-        if lease.epoch != self.epoch:
-            raise Fenced(self.job_id, lease)
 
 
 # ------------------------------------------------------------------ the master
@@ -340,6 +129,7 @@ def job_of(report: AttemptReport | AttemptsRunning) -> str:
 
 
 EVENTS_MAX = 100_000
+
 EVENTS_TOGETHER_MAX = 32
 """The master handles up to this many waiting events before it sends the resulting orders and lets
 other jobs have their turn."""
@@ -348,6 +138,7 @@ END_S_MAX = 2.0
 """Closing a master waits at most this long for the event that it is handling."""
 
 COUNTERS_IN_LINE_MAX = 20
+
 RETRY_S = 0.25
 """The pause between two tries to become master while the record's members can't be reached."""
 

@@ -5,7 +5,7 @@ Theory of operation
 
 A :class:`JobScheduler` is a value with one operation, ``handle(event, now_s) -> effects``. It never
 waits, reads no clock, and sees ids, sizes and times but no user data. The job's master
-(``jobs/master.py``) passes it events and carries out its effects, in the simulators too.
+(``jobs/master/master.py``) passes it events and carries out its effects, in the simulators too.
 
     NodesKnown, AttemptTaken/Refused/Ended,        ┌──────────────┐     Start, Stop, Commit,
     GivenBack, RoomAgain, AttemptsRunning,      ─▶ │ JobScheduler │ ──▶ then Finish
@@ -32,7 +32,7 @@ The rules:
     nothing may start twice (rule 8), there are some for each slot from the start.
 4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
     in flight (repeated, late or given up) are ignored. Results that count are written to the job's
-    ledger in the ring in batches (:class:`~map_reduce.jobs.ledger.Commits`), before other nodes can
+    ledger in the ring in batches (:class:`~map_reduce.jobs.scheduling.recovery.Commits`), before other nodes can
     see anything that follows from them: a reduce task that reads the output, or the end.
 5.  **Whose fault.** An attempt that fails for good fails the job. An attempt that fails through its
     own fault (user code raised, its process died, it ran out of time) is repeated, with care and if
@@ -70,22 +70,21 @@ import math
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 
-from map_reduce.jobs import retries
-from map_reduce.jobs.figures import TimelineKeeper, tasks_of
-from map_reduce.jobs.ledger import (
+from map_reduce.jobs.scheduling import retries
+from map_reduce.jobs.scheduling.ledger import (
     PARTITIONS_PER_SLOT,
     REDUCE_TASKS_PER_SLOT,
-    Commits,
-    InputFigures,
     Ledger,
     ProgressCount,
-    adopt,
-    figures_of,
-    restore,
 )
-from map_reduce.jobs.nodes import Flights, Nodes, NodeState, Pending
-from map_reduce.jobs.retries import Backups, Blame, Idle, Losses
-from map_reduce.jobs.tasks import (
+from map_reduce.jobs.scheduling.placement import Flights, Nodes, Pending
+from map_reduce.jobs.scheduling.recovery import Commits, adopt, restore
+from map_reduce.jobs.scheduling.retries import Blame, Losses
+from map_reduce.jobs.scheduling.speculation import Backups, Idle
+from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.task_report import tasks_of
+from map_reduce.jobs.scheduling.tasks import (
     JOB_TRANSITIONS,
     LAST_STEP,
     Attempt,
@@ -97,11 +96,11 @@ from map_reduce.jobs.tasks import (
     Event,
     FinalTask,
     Finish,
-    JobEnd,
     JobPhase,
     JobStep,
     MapTask,
     NodesKnown,
+    NodeState,
     ReduceTask,
     Start,
     Stop,
@@ -112,6 +111,7 @@ from map_reduce.jobs.tasks import (
     after,
     still_pending,
 )
+from map_reduce.jobs.scheduling.timeline import TimelineKeeper
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,

@@ -23,388 +23,33 @@ about attempts is an event as it comes: a message.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 import msgspec
 
-from map_reduce.errors import ProtocolError, Refused
-from map_reduce.jobs.evidence import NO_EVIDENCE, Evidence
+from map_reduce.jobs.scheduling.evidence import NO_EVIDENCE, Evidence
+from map_reduce.jobs.scheduling.stored import Ending, FinalWin, JobEnd, MapWin, Shard, Trouble
 from map_reduce.messages import (
-    PAST_LINES_MAX,
     AttemptId,
     AttemptReport,
     AttemptsRunning,
-    BlockRef,
     Counts,
-    Failure,
-    Figures,
-    GetPastJobs,
     JobAdopted,
-    NewPastJobs,
     OutputPart,
-    PastJob,
-    PastJobIds,
-    PastJobs,
-    Progress,
     Skipping,
     Source,
     Suspect,
     Tally,
-    Timeline,
     Work,
 )
-from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decoder
 from map_reduce.messages.identifiers import Member
-from map_reduce.records.lease import Lease
-from map_reduce.transport import Ask, Procedure
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
-    from map_reduce.jobs.nodes import NodeState
-
-
-MAPS_PER_SHARD_MAX = 256
-FINALS_PER_SHARD = 64
-CELLS_PER_SHARD = 1 << 15
-"""Partition sizes in a shard: about 64 kB of them."""
-
-SHARD_BYTES_MAX = 2 << 20
-"""The limit for a shard, even if its splits were divided: half of what a message can carry."""
-
-WIN_BYTES = 200
-"""The size of a win without its sizes and counters, with some reserve."""
-
-TROUBLES_BYTES_MAX = 32 << 10
-"""The limit for the strings in a shard's memory of failures."""
-
-ENDING_BYTES = 250
-"""The size of an ending, without the input record at which it happened."""
-
-PARTS_BYTES_MAX = 96 << 10
-"""Larger lists of a result's parts are stored in a block."""
-
-
-class MapWin(msgspec.Struct, frozen=True, array_like=True):
-    """The attempt (task, number, epoch) won, and its output ``name`` is on ``node``. ``task`` is
-    the number of the split. The attempt has its input records first … last - 1, or all from the
-    first on."""
-
-    task: int
-    number: int
-    epoch: int
-    node: Member
-    name: str
-    sizes: tuple[int, ...]
-    counts: Counts
-    tally: Tally
-    unused: bool = False  # version 0.1 wrote a field here
-    first: int = 0
-    last: int | None = None
-
-    def attempt(self, job_id: str) -> AttemptId:
-        return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first)
-
-
-class FinalWin(msgspec.Struct, frozen=True, array_like=True):
-    """The attempt won, and wrote this part of the result."""
-
-    task: int
-    number: int
-    epoch: int
-    node: Member
-    part: OutputPart
-    counts: Counts
-    tally: Tally
-
-
-class Ending(msgspec.Struct, frozen=True, array_like=True):
-    """How an attempt ended that failed through its own fault."""
-
-    attempt: AttemptId
-    node: Member
-    kind: str
-    suspect: Suspect | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate size in a record."""
-        suspect = 0 if self.suspect is None else suspect_bytes(self.suspect)
-        return ENDING_BYTES + len(self.kind) + suspect
-
-
-class Trouble(msgspec.Struct, frozen=True, array_like=True):
-    """What failed attempts have shown about a task: how they ended, and the input records that
-    ended attempts and are now left out. ``first``: see MapWin."""
-
-    phase: str
-    task: int
-    endings: tuple[Ending, ...]
-    known_bad: tuple[Suspect, ...]
-    first: int = 0
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate size in a record."""
-        return sum(one.size_bytes for one in self.endings) + sum(map(suspect_bytes, self.known_bad))
-
-
-class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """The wins of neighbouring tasks; tasks without a win are missing. ``troubles`` has tasks with
-    failures, as far as they fit into ``TROUBLES_BYTES_MAX``. They save the next master from finding
-    out again."""
-
-    maps: tuple[MapWin, ...] = ()
-    finals: tuple[FinalWin, ...] = ()
-    troubles: tuple[Trouble, ...] = ()
-
-    def encode(self) -> bytes:
-        return msgspec.msgpack.encode(self)
-
-    @classmethod
-    def decode(cls, payload: bytes) -> Shard:
-        """Decode a shard; no payload is an empty shard. Raises ProtocolError if it is damaged."""
-        return _decoded(payload, cls) if payload else cls()
-
-
-class JobEnd(msgspec.Struct, frozen=True, array_like=True):
-    """How a job has ended: ``progress.phase`` is done, failed or cancelled.
-
-    For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. The
-    fields after the figures are for the job's history (``jobs/tasks.py``).
-    """
-
-    progress: Progress
-    parts: tuple[OutputPart, ...] = ()
-    failure: Failure | None = None
-    parts_ref: BlockRef | None = None
-    tally: Tally = Tally()
-    figures: Figures = Figures()
-    name: str = ""
-    submitted_at_s: float = 0.0
-    ended_at_s: float = 0.0
-    timeline: Timeline = Timeline()  # a brief one
-
-    @property
-    def has_results_inline(self) -> bool:
-        """Whether the job has succeeded, and all its results are in here."""
-        in_blocks = self.parts_ref is not None or any(part.ref for part in self.parts)
-        return self.failure is None and not in_blocks
-
-
-class JobState(msgspec.Struct, frozen=True, array_like=True):
-    """The job's own record.
-
-    ``cuts`` are the ends of the reduce tasks' ranges of partitions, or None until they are cut.
-    ``cancel`` is the reason why a client wants the job to end, or "".
-    """
-
-    cuts: tuple[int, ...] | None = None
-    ending: JobEnd | None = None
-    cancel: str = ""
-
-    def encode(self) -> bytes:
-        return msgspec.msgpack.encode(self)
-
-    @classmethod
-    def decode(cls, payload: bytes) -> JobState:
-        """Decode a job's state; no payload is a new job. Raises ProtocolError if it is damaged."""
-        return _decoded(payload, cls) if payload else cls()
-
-
-def suspect_bytes(suspect: Suspect) -> int:
-    """The approximate size in a record; more if there are characters of several bytes."""
-    bad = suspect.bad
-    return sum(map(len, (suspect.cause, bad.where, bad.record, bad.error))) + 50
-
-
-T = TypeVar("T", bound=msgspec.Struct)
-
-
-def _decoded(payload: bytes, kind: type[T]) -> T:
-    try:
-        return msgpack_decoder(kind).decode(payload)
-    except msgspec.MsgspecError as error:
-        raise ProtocolError(f"a job's record holds no {kind.__name__}: {error}") from error
-
-
-def part_bytes(part: OutputPart) -> int:
-    """The size of an output part in a message, with some reserve."""
-    return 200 + len(part.inline)
-
-
-STATUS_BYTES_MAX = 1 << 20
-
-
-def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
-    """As many parts from number ``first`` on as fit into one message together, at least one."""
-    sizes = accumulate(map(part_bytes, parts[first:]))
-    count = sum(1 for size in sizes if size <= STATUS_BYTES_MAX)
-    return parts[first : first + max(1, count)]
-
-
-def encode_parts(parts: tuple[OutputPart, ...]) -> bytes:
-    """Encode the block that lists a large result's parts."""
-    return msgspec.msgpack.encode(parts)
-
-
-def decode_parts(data: bytes) -> tuple[OutputPart, ...]:
-    """Decode the list of a result's parts. Raises ProtocolError if it is damaged."""
-    try:
-        return msgpack_decoder(tuple[OutputPart, ...]).decode(data)
-    except msgspec.MsgspecError as error:
-        raise ProtocolError(f"a list of a result's parts cannot be read: {error}") from error
-
-
-def maps_per_shard(partitions: int) -> int:
-    return max(1, min(MAPS_PER_SHARD_MAX, CELLS_PER_SHARD // max(1, partitions)))
-
-
-def map_shard(number: int) -> str:
-    """The label of a shard of map tasks."""
-    return f"maps/{number}"
-
-
-def final_shard(number: int) -> str:
-    """The label of a shard of the tasks that make the result."""
-    return f"finals/{number}"
-
-
-def labels(map_tasks: int, final_tasks: int, partitions: int) -> Iterator[str]:
-    """The labels of all shards of a job with so many tasks."""
-    for number in range(-(-map_tasks // maps_per_shard(partitions))):
-        yield map_shard(number)
-    for number in range(-(-final_tasks // FINALS_PER_SHARD)):
-        yield final_shard(number)
-
-
-# ------------------------------------------------------------------ ended jobs
-
-
-PAST_BYTES_MAX = 32 << 10
-"""The limit for one job; longer entries are shortened."""
-
-
-def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
-    """What to remember of a job, from the end that its record contains."""
-    tally = ending.tally
-    return PastJob(
-        job_id=job_id,
-        name=ending.name,
-        submitted_at_s=ending.submitted_at_s,
-        ended_at_s=ending.ended_at_s,
-        epoch=epoch,
-        progress=ending.progress,
-        skipped=tally.records_skipped + tally.keys_skipped,
-        failure=ending.failure,
-        tally=tally,
-        figures=ending.figures,
-        timeline=ending.timeline,
-    )
-
-
-def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
-    """What to remember of a job, from its record's value. None if the job has not ended.
-
-    Raises:
-        ProtocolError: the value is not that of a job's record.
-    """
-    lease = Lease.decode(value)
-    ending = JobState.decode(lease.payload).ending
-    if ending is None or not ending.ended_at_s:
-        return None
-    return past_job(job_id, lease.epoch, ending)
-
-
-def encoded(job: PastJob) -> bytes:
-    """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
-    line = msgspec.json.encode(job)
-    while len(line) > PAST_BYTES_MAX:
-        job = _shorter(job)
-        line = msgspec.json.encode(job)
-    return line
-
-
-def past_job_of(line: bytes) -> PastJob:
-    """Decode a line of the history. Raises ProtocolError if it is damaged."""
-    try:
-        return json_decoder(PastJob).decode(line)
-    except NOT_DECODABLE as error:
-        raise ProtocolError(f"a line of the history of jobs cannot be read: {error}") from error
-
-
-def _shorter(job: PastJob) -> PastJob:
-    """Leave out some of the least useful data."""
-    replace = msgspec.structs.replace
-    tally, failure = job.tally, job.failure
-    if tally.stacks:
-        fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
-        return replace(job, tally=replace(tally, stacks=fewer_stacks))
-    if job.timeline != Timeline():
-        return replace(job, timeline=Timeline())
-    if tally.skipped:
-        fewer = tally.skipped[: len(tally.skipped) // 2]
-        return replace(job, tally=replace(tally, skipped=fewer))
-    if failure is not None and failure.exception:
-        return replace(job, failure=replace(failure, exception=b""))
-    if failure is not None and failure.call:
-        return replace(job, failure=replace(failure, call=b""))
-    if failure is not None and failure.output:
-        return replace(job, failure=replace(failure, output=""))
-    if failure is not None and len(failure.message) > len(job.name):
-        half = failure.message[: len(failure.message) // 2]
-        return replace(job, failure=Failure(failure.kind, half))
-    if tally.counters:
-        return replace(job, tally=Tally())
-    return replace(job, name=job.name[: len(job.name) // 2])
-
-
-# ----------------------------------------------------------------------
-# Catching up.
-
-
-class Heard(NamedTuple):
-    """How far this node knows another node's news."""
-
-    life: int = 0
-    upto: int = 0
-
-
-class News(NamedTuple):
-    """What a node has sent: lines about jobs that were unknown here, and where to continue."""
-
-    lines: tuple[bytes, ...]
-    heard: Heard
-
-
-def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
-    """The members at the distances 1, 2, 4 … from this one on the ring."""
-    ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
-    place, far = ring.index(me), 1
-    while far < len(ring):
-        yield ring[(place + far) % len(ring)]
-        far *= 2
-
-
-def news_from(peer: Member, heard: Heard, knows: Callable[[str], bool]) -> Procedure[News]:
-    """Ask a node for ended jobs that are unknown here, in batches.
-
-    Raises:
-        ClusterError: the node does not answer, or refuses.
-    """
-    reply = yield Ask(peer, NewPastJobs(*heard))
-    if not isinstance(reply, PastJobIds):
-        raise Refused(f"{peer} did not say which jobs have ended: {reply}")
-    wanted = [job_id for job_id in reply.job_ids if not knows(job_id)]
-    lines: list[bytes] = []
-    for first in range(0, len(wanted), PAST_LINES_MAX):
-        told = yield Ask(peer, GetPastJobs(tuple(wanted[first : first + PAST_LINES_MAX])))
-        if not isinstance(told, PastJobs):
-            raise Refused(f"{peer} did not list the jobs that it knows: {told}")
-        lines += told.lines
-    return News(tuple(lines), Heard(reply.life, reply.upto))
+    pass
 
 
 # ----------------------------------------------------------------------
@@ -464,7 +109,6 @@ class TaskStep(Enum):
 
 
 _ENDINGS = {JobStep.FAILED: JobPhase.FAILED, JobStep.CANCELLED: JobPhase.CANCELLED}
-
 JOB_TRANSITIONS: Mapping[JobPhase, Mapping[JobStep, JobPhase]] = {
     JobPhase.WAITING: {
         JobStep.PLANNED: JobPhase.MAP,
@@ -843,3 +487,62 @@ class Finish(msgspec.Struct, frozen=True):
 
 
 Effect = Start | Stop | Commit | Finish
+
+SLOW_LAG = 2.0
+"""A node is slow if its tasks take this many times the expected time."""
+
+REST_S_MIN = 0.25
+REST_S_MAX = 5.0
+
+
+class NodeState(msgspec.Struct, eq=False):
+    """The scheduler's knowledge of one node."""
+
+    member: Member
+    slots: int
+    reader: bool
+    heard_s: float  # the last sign of life, or when it got its first attempt
+    attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
+    # Tasks whose output this node has, in order
+    outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
+    rest_until_s: float = 0.0
+    refusals: int = 0  # since it last accepted or ended an attempt
+    fetches_failed: int = 0  # how often an output could not be fetched from it
+    memory_bytes: int = 0  # of the processes that run its attempts, by its last report
+    taken_until_s: float = 0.0  # until when other jobs are assumed to have its slots
+    lag: float = 1.0  # how many times longer its tasks took lately than others
+    group: int = -1  # where Nodes has it
+
+    @property
+    def is_slow(self) -> bool:
+        return self.lag >= SLOW_LAG
+
+    @property
+    def load(self) -> float:
+        return len(self.attempts) / self.slots
+
+    @property
+    def queued(self) -> int:
+        """How many attempts wait for a slot; negative if slots are free."""
+        return len(self.attempts) - self.slots
+
+    def next_to_run(self) -> Attempt | None:
+        """The attempt that has waited and now has a slot, or None."""
+        newest = next(islice(self.attempts.values(), max(0, self.slots - 1), None), None)
+        return newest if newest is not None and newest.waits else None
+
+    def free_slot(self) -> int:
+        """The lowest slot without an attempt."""
+        taken = {attempt.slot for attempt in self.attempts.values() if not attempt.waits}
+        return next(slot for slot in range(len(taken) + 1) if slot not in taken)
+
+    def outputs_named(self, names: Collection[str]) -> list[MapTask]:
+        """The tasks with these outputs: a node can keep one file for equal outputs."""
+        return [task for task in self.outputs if task.output and task.output.name in names]
+
+    def refused(self) -> float:
+        """Note a refusal, or a failure to reach the node. Returns how long to leave it alone,
+        longer each time. A busy node says itself when it has room again."""
+        rest_s = min(REST_S_MAX, REST_S_MIN * 2.0 ** min(self.refusals, 16))
+        self.refusals += 1
+        return rest_s

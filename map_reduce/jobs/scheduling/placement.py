@@ -14,19 +14,26 @@ Both free and spare nodes are split into readers, which see the input files, and
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from map_reduce.jobs.tasks import Attempt, MapTask, NodeSlots, ReduceTask, Task, TaskStep
+from map_reduce.jobs.scheduling.tasks import (
+    REST_S_MAX,
+    Attempt,
+    NodeSlots,
+    NodeState,
+    ReduceTask,
+    Task,
+    TaskStep,
+)
 from map_reduce.messages import AttemptId, Counts, Running
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
-    from map_reduce.jobs.ledger import ProgressCount
+    from map_reduce.jobs.scheduling.ledger import ProgressCount
+
 
 QUEUED_MAX = 1
 """How many attempts can wait in a node's queue when its slots are full."""
@@ -37,70 +44,11 @@ QUEUED_PER_SLOT_MAX = 2
 BRISK_S = 0.05
 PACE_WEIGHT = 0.25
 
-SLOW_LAG = 2.0
-"""A node is slow if its tasks take this many times the expected time."""
-
 TAKEN_S = 1.0
 """How long to assume that other jobs have all slots of a node that said so."""
 
-REST_S_MIN = 0.25
-REST_S_MAX = 5.0
-
 _NOWHERE, _FREE, _SPARE, _RESTING = -1, 0, 2, 4
 """The groups. One is added to the number of a group of readers."""
-
-
-class NodeState(msgspec.Struct, eq=False):
-    """The scheduler's knowledge of one node."""
-
-    member: Member
-    slots: int
-    reader: bool
-    heard_s: float  # the last sign of life, or when it got its first attempt
-    attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
-    # Tasks whose output this node has, in order
-    outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
-    rest_until_s: float = 0.0
-    refusals: int = 0  # since it last accepted or ended an attempt
-    fetches_failed: int = 0  # how often an output could not be fetched from it
-    memory_bytes: int = 0  # of the processes that run its attempts, by its last report
-    taken_until_s: float = 0.0  # until when other jobs are assumed to have its slots
-    lag: float = 1.0  # how many times longer its tasks took lately than others
-    group: int = -1  # where Nodes has it
-
-    @property
-    def is_slow(self) -> bool:
-        return self.lag >= SLOW_LAG
-
-    @property
-    def load(self) -> float:
-        return len(self.attempts) / self.slots
-
-    @property
-    def queued(self) -> int:
-        """How many attempts wait for a slot; negative if slots are free."""
-        return len(self.attempts) - self.slots
-
-    def next_to_run(self) -> Attempt | None:
-        """The attempt that has waited and now has a slot, or None."""
-        newest = next(islice(self.attempts.values(), max(0, self.slots - 1), None), None)
-        return newest if newest is not None and newest.waits else None
-
-    def free_slot(self) -> int:
-        """The lowest slot without an attempt."""
-        taken = {attempt.slot for attempt in self.attempts.values() if not attempt.waits}
-        return next(slot for slot in range(len(taken) + 1) if slot not in taken)
-
-    def outputs_named(self, names: Collection[str]) -> list[MapTask]:
-        """The tasks with these outputs: a node can keep one file for equal outputs."""
-        return [task for task in self.outputs if task.output and task.output.name in names]
-
-    def refused(self) -> float:
-        """Note a refusal, or a failure to reach the node. Returns how long to leave it alone,
-        longer each time. A busy node says itself when it has room again."""
-        rest_s = min(REST_S_MAX, REST_S_MIN * 2.0 ** min(self.refusals, 16))
-        self.refusals += 1
-        return rest_s
 
 
 class Nodes:

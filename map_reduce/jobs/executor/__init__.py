@@ -1,0 +1,1 @@
+"""Runs the attempts that masters send to this node."""

@@ -1,0 +1,186 @@
+"""Keeps the lines that tasks print, until a client fetches them."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+
+import msgspec
+
+from map_reduce.messages import (
+    Failed,
+    GetOutput,
+    MapOutput,
+    Outcome,
+    ReduceOutput,
+    TaskOutput,
+    WrittenLine,
+)
+from map_reduce.tuples import NamedTuple
+
+# ------------------------------------------------------------------ carrying attempts out
+
+
+HALF_BYTES_MAX = 512 << 10
+"""Limit for a job's first lines, and again for its latest ones."""
+
+JOBS_BYTES_MAX = 32 << 20
+"""Limit for all jobs together."""
+
+ANSWER_BYTES_MAX = 256 << 10
+LINE_CHARACTERS_MAX = 4000
+
+LINE_BYTES = 200
+"""The approximate size of a line besides its text."""
+
+
+class _JobOutput:
+    """The kept lines of one job. Lines are numbered from 0."""
+
+    def __init__(self) -> None:
+        self.first: list[WrittenLine] = []
+        self.latest: deque[WrittenLine] = deque()
+        self.count = 0
+        self.first_bytes = self.latest_bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        return self.first_bytes + self.latest_bytes
+
+    def add(self, line: WrittenLine) -> None:
+        size_bytes = _size_of(line)
+        self.count += 1
+        if not self.latest and self.first_bytes + size_bytes <= HALF_BYTES_MAX:
+            self.first.append(line)
+            self.first_bytes += size_bytes
+            return
+        self.latest.append(line)
+        self.latest_bytes += size_bytes
+        while self.latest_bytes > HALF_BYTES_MAX:
+            self.latest_bytes -= _size_of(self.latest.popleft())
+
+    def told(self, upto: int) -> TaskOutput:
+        """As many lines from number ``upto`` on as fit into an answer. No answer spans the gap."""
+        begin, kept, cut = 0, self.first, 0
+        if upto >= len(self.first):
+            begin, kept = self.count - len(self.latest), [*self.latest]
+            cut = max(0, begin - upto)
+        at = max(0, upto - begin)
+        size_bytes, end = 0, at
+        while end < len(kept) and size_bytes < ANSWER_BYTES_MAX:
+            size_bytes += _size_of(kept[end])
+            end += 1
+        upto = begin + end
+        return TaskOutput(tuple(kept[at:end]), upto, cut, upto < self.count)
+
+
+class TaskOutputs:
+    """The lines of all jobs. Safe to use from many threads.
+
+    Attributes:
+        listener: called with a job's new lines, in the thread that adds them.
+    """
+
+    def __init__(self) -> None:
+        self.listener: Callable[[str, Sequence[WrittenLine]], None] | None = None
+        self._lock = threading.Lock()
+        self._jobs: OrderedDict[str, _JobOutput] = OrderedDict()
+        self._size_bytes = 0
+
+    def add(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
+        """Add lines of one attempt, in order."""
+        if not lines:
+            return
+        with self._lock:
+            job = self._jobs.setdefault(job_id, _JobOutput())
+            self._jobs.move_to_end(job_id)
+            self._size_bytes -= job.size_bytes
+            for line in lines:
+                job.add(_cut(line))
+            self._size_bytes += job.size_bytes
+            while self._size_bytes > JOBS_BYTES_MAX:
+                self._size_bytes -= self._jobs.popitem(last=False)[1].size_bytes
+        if self.listener is not None:
+            self.listener(job_id, lines)
+
+    def latest(self, jobs_max: int, lines_max: int) -> list[tuple[str, Sequence[WrittenLine], int]]:
+        """For the jobs with the latest output: the job's last lines, and how many it has printed in
+        all."""
+        with self._lock:
+            found: list[tuple[str, Sequence[WrittenLine], int]] = []
+            for job_id in islice(reversed(self._jobs), jobs_max):
+                job = self._jobs[job_id]
+                found.append((job_id, [*job.first, *job.latest][-lines_max:], job.count))
+            return found
+
+    def told(self, message: GetOutput) -> TaskOutput:
+        """The lines that the message asks for."""
+        with self._lock:
+            job = self._jobs.get(message.job_id)
+            return TaskOutput(()) if job is None else job.told(message.upto)
+
+
+def _size_of(line: WrittenLine) -> int:
+    return LINE_BYTES + len(line.text)
+
+
+def _cut(line: WrittenLine) -> WrittenLine:
+    if line.raw:
+        line = msgspec.structs.replace(line, raw=b"")
+    more = len(line.text) - LINE_CHARACTERS_MAX
+    if more <= 0:
+        return line
+    text = f"{line.text[:LINE_CHARACTERS_MAX]}… ({more:,} more characters)"
+    return msgspec.structs.replace(line, text=text)
+
+
+class WorkSoFar(NamedTuple):
+    """Attempts by phase and whether they failed; jobs by the phase in which they ended."""
+
+    attempts: dict[tuple[str, bool], int]
+    jobs: dict[str, int]
+    read_bytes: int
+    shuffled_bytes: int
+    spilled_bytes: int
+    cpu_s: float
+
+
+class WorkDone:
+    """The sums of one node. Safe to use from many threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._attempts: Counter[tuple[str, bool]] = Counter()
+        self._jobs: Counter[str] = Counter()
+        self._read_bytes = self._shuffled_bytes = self._spilled_bytes = 0
+        self._cpu_s = 0.0
+
+    def attempt_ended(self, phase: str, outcome: Outcome) -> None:
+        """Add an attempt at a task that this node carried out."""
+        with self._lock:
+            self._attempts[phase, isinstance(outcome, Failed)] += 1
+            if not isinstance(outcome, MapOutput | ReduceOutput):
+                return
+            if phase == "reduce":
+                self._shuffled_bytes += outcome.counts.bytes_in
+            else:
+                self._read_bytes += outcome.counts.bytes_in
+            self._spilled_bytes += outcome.counts.spilled_bytes
+            self._cpu_s += outcome.counts.user_s
+
+    def job_ended(self, phase: str) -> None:
+        with self._lock:
+            self._jobs[phase] += 1
+
+    def so_far(self) -> WorkSoFar:
+        with self._lock:
+            return WorkSoFar(
+                dict(self._attempts),
+                dict(self._jobs),
+                self._read_bytes,
+                self._shuffled_bytes,
+                self._spilled_bytes,
+                self._cpu_s,
+            )

@@ -1,0 +1,407 @@
+"""Keeps track of the attempts on a node, by job."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+
+import msgspec
+
+from map_reduce.jobs.executor.admission import Admission
+from map_reduce.messages import (
+    AdoptJob,
+    Answer,
+    AttemptEnded,
+    AttemptId,
+    Busy,
+    CheckWork,
+    Done,
+    Functions,
+    GivenBack,
+    JobAdopted,
+    JobOver,
+    JobStatus,
+    MapOutput,
+    MapWork,
+    Message,
+    No,
+    Outcome,
+    ReduceOutput,
+    Rest,
+    RoomAgain,
+    StartAttempt,
+    StopAttempt,
+    names,
+)
+from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
+from map_reduce.tuples import NamedTuple
+
+SIGNS_AT_ONCE_MAX = 50
+
+SIGNS_PER_S_MAX = 200
+"""If a node works for more jobs than that, it sends each master fewer signs of life,"""
+
+SIGN_PAUSE_S_MAX = TASKS_SILENT_S / 4
+"""but still several before the master considers the node dead."""
+
+
+class _Service(msgspec.Struct):
+    """A job that this node works for."""
+
+    epoch: int
+    master: Address
+    heard_s: float  # when the master last answered, or another node knew the job
+    inquired_s: float
+    signed_s: float = -math.inf  # when the last sign of life was sent
+
+
+class _TurnedAway(NamedTuple):
+    since_s: float
+    priority: float
+
+    def claim(self, now_s: float) -> float:
+        return self.priority * (now_s - self.since_s)
+
+
+class Services:
+    """The state of the jobs that this node works for. Attributes are for reading. Not thread-safe:
+    its owner holds one lock around each call.
+
+    Args:
+        now_s: monotonic seconds.
+        attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
+        give_up_s: the node gives up a job after no node has known it for this long.
+        is_over: whether a job is known to have ended.
+        holds: whether this node has the map output with a given name.
+        slots: with fewer attempts than this, the node admits any job.
+    """
+
+    def __init__(
+        self,
+        *,
+        now_s: Callable[[], float],
+        attempts_max: int,
+        give_up_s: float,
+        is_over: Callable[[str], bool],
+        holds: Callable[[str], bool],
+        slots: float = math.inf,
+    ) -> None:
+        self.orders: dict[AttemptId, StartAttempt] = {}
+        self.unreported: dict[AttemptId, Outcome] = {}
+        self.untold: dict[AttemptId, Rest] = {}  # input records to report as returned
+        self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
+        self._jobs: dict[str, _Service] = {}
+        self._turned_away: dict[str, _TurnedAway] = {}  # jobs that were refused for lack of room
+        self._invited: set[str] = set()  # jobs told of room lately; orders are on their way
+        self._kept = KeptOutcomes()
+        self._admission = Admission()
+        self._slots = slots
+        self._now_s = now_s
+        self._attempts_max = attempts_max
+        self._give_up_s = give_up_s
+        self._is_over = is_over
+        self._holds = holds
+
+    # ------------------------------------------------------------------ what masters say
+
+    def take(self, order: StartAttempt) -> tuple[Answer, bool]:
+        """Return the answer to an order, and whether to begin the attempt now."""
+        refusal = self._serve(order.attempt.job_id, order.epoch, order.master)
+        if refusal is not None:
+            return refusal, False
+        if order.attempt in self.orders or order.attempt in self._kept:
+            return Done(), False  # the order was sent twice
+        self._invited.discard(order.attempt.job_id)
+        is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
+        if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
+            turned_away = _TurnedAway(self._now_s(), order.priority)
+            self._turned_away.setdefault(order.attempt.job_id, turned_away)
+            return Busy(), False
+        self._admission.admit(order.attempt.job_id, self._now_s())
+        self.orders[order.attempt] = order
+        return Done(), True
+
+    def _free_seats(self) -> float:
+        """How many more jobs can be admitted, besides those that were invited."""
+        active = {attempt.job_id for attempt in self.orders}
+        seats = self._admission.free_seats(active, self._now_s())
+        invited = sum(job_id not in self._admission for job_id in self._invited)
+        return max(seats, self._slots - len(self.orders)) - invited
+
+    def is_behind_others(self, order: StartAttempt, slots: int) -> bool:
+        """Whether an attempt has to wait because attempts of other jobs use the slots."""
+        if len(self.orders) <= slots or len(self._jobs) == 1:
+            return False
+        jobs = [attempt.job_id for attempt in self.orders if attempt not in self.unreported]
+        return len(jobs) > slots and any(job_id != order.attempt.job_id for job_id in jobs)
+
+    def _has_its_share(self, order: StartAttempt) -> bool:
+        """Whether the order's job has its fair share of attempts here already."""
+        jobs = Counter(attempt.job_id for attempt in self.orders)
+        job_id = order.attempt.job_id
+        share = self._attempts_max // len(jobs.keys() | {job_id})
+        return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
+
+    def _serve(self, job_id: str, epoch: int, master: Address) -> No | None:
+        """Work for this master from now on, unless there is a later one."""
+        if self._is_over(job_id):
+            return No(f"job {job_id} has ended")
+        now_s = self._now_s()
+        service = self._jobs.setdefault(job_id, _Service(epoch, master, now_s, now_s))
+        if epoch < service.epoch:
+            return No(
+                f"{service.master} has taken over job {job_id} with the newer epoch "
+                f"{service.epoch}; this request has epoch {epoch}"
+            )
+        service.epoch, service.master = epoch, master
+        service.heard_s = service.inquired_s = now_s
+        return None
+
+    def adopt(self, message: AdoptJob) -> tuple[Message, list[StartAttempt]]:
+        """Return the answer to a new master, and the attempts whose ends must be reported again."""
+        refusal = self._serve(message.job_id, message.epoch, message.master)
+        if refusal is not None:
+            return refusal, []
+        here = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
+        again = []
+        for order, end, outcome in self._kept.take(message.job_id):
+            attempt = order.attempt
+            mapped = attempt.phase == "map"
+            bits = message.committed_maps if mapped else message.committed_finals
+            done = (
+                (attempt.task, attempt.first) in message.committed_parts
+                if attempt.first
+                else _has_bit(bits, attempt.task)
+            )
+            if not done and self._is_there(outcome):
+                self.orders[attempt] = order
+                self.unreported[attempt] = outcome
+                if end is not None:
+                    self._ends[attempt] = end
+                again.append(order)
+        lost = []
+        for key in message.outputs:
+            attempt = AttemptId(message.job_id, "map", key.task, key.number, key.epoch, key.first)
+            if not self._holds(names.map_output(attempt)):
+                lost.append(key)
+        named = (*here, *(order.attempt for order in again))
+        ends = tuple(map(self._end_of, named))
+        return JobAdopted(named, tuple(lost), ends if any(ends) else ()), again
+
+    def _end_of(self, attempt: AttemptId) -> int | None:
+        """The input record before which an attempt ends, or None if it goes to its split's end."""
+        work = self.orders[attempt].work
+        return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
+
+    def _is_there(self, outcome: Outcome) -> bool:
+        """Whether the outcome's data is still available. Failures are not worth reporting twice."""
+        if isinstance(outcome, MapOutput):
+            return self._holds(outcome.name)
+        return isinstance(outcome, ReduceOutput)
+
+    def stop(self, message: StopAttempt) -> No | None:
+        """Forget an attempt, which is then ended. Returns a refusal if the order's epoch is old."""
+        service = self._jobs.get(message.attempt.job_id)
+        if service is not None and message.epoch < service.epoch:
+            return No(f"{service.master} has taken over job {message.attempt.job_id}")
+        self._forget(message.attempt)
+        return None
+
+    def _forget(self, attempt: AttemptId) -> None:
+        for known in (self.orders, self.unreported, self.untold, self._ends):
+            known.pop(attempt, None)
+
+    def end_job(self, job_id: str) -> None:
+        for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
+            self._forget(attempt)
+        self._jobs.pop(job_id, None)
+        self._turned_away.pop(job_id, None)
+        self._invited.discard(job_id)
+        self._kept.forget(job_id)
+        self._admission.forget(job_id)
+
+    # ------------------------------------------------------------------ what masters are told
+
+    def wants(self, order: StartAttempt) -> bool:
+        return self.orders.get(order.attempt) is order
+
+    def gave_back(self, order: StartAttempt, rest: Rest) -> None:
+        if self.wants(order):
+            self.untold[order.attempt] = rest
+            left_s = rest.record_s * max(1, rest.known - rest.first)
+            self._admission.add_work(order.attempt.job_id, left_s, self._now_s())
+            if rest.first:
+                self._ends[order.attempt] = rest.first
+
+    def rest_of(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
+        """The master to tell of returned input records, and the message; None if none is due."""
+        service = self._jobs.get(order.attempt.job_id)
+        rest = self.untold.get(order.attempt)
+        if service is None or rest is None or not self.wants(order):
+            return None
+        return service.master, GivenBack(order.attempt, service.epoch, me, rest)
+
+    def told(self, message: GivenBack) -> None:
+        """Note that a master knows of the returned input records."""
+        service = self._jobs.get(message.attempt.job_id)
+        known = self.untold.get(message.attempt) == message.rest
+        if service is not None and service.epoch == message.epoch and known:
+            del self.untold[message.attempt]
+
+    def ended(self, order: StartAttempt, outcome: Outcome) -> None:
+        if self.wants(order):
+            self.unreported[order.attempt] = outcome
+            work_s = math.inf  # a job with failures is unlikely to end soon
+            if isinstance(outcome, MapOutput | ReduceOutput):
+                work_s = outcome.counts.wall_s
+            self._admission.add_work(order.attempt.job_id, work_s, self._now_s())
+
+    def report(self, order: StartAttempt, me: Member) -> tuple[Address, AttemptEnded] | None:
+        """The master to tell of an attempt's end, and the report; None if none is due."""
+        service = self._jobs.get(order.attempt.job_id)
+        outcome = self.unreported.get(order.attempt)
+        if service is None or outcome is None or not self.wants(order):
+            return None
+        return service.master, AttemptEnded(order.attempt, service.epoch, me, outcome)
+
+    def reported(self, attempt: AttemptId, epoch: int) -> None:
+        """Note that the master of an epoch accepted a report, unless there is another by now."""
+        service = self._jobs.get(attempt.job_id)
+        order, outcome = self.orders.get(attempt), self.unreported.get(attempt)
+        if service is None or order is None or outcome is None or service.epoch != epoch:
+            return
+        end = self._end_of(attempt)
+        self._forget(attempt)
+        self._kept.keep(order, end, outcome)
+
+    def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
+        """The masters to tell that there is room. ``again``: earlier invitations have had time."""
+        if again:
+            self._invited.clear()
+        invitations = []
+        now_s = self._now_s()
+        room = self._attempts_max - len(self.orders) - len(self._invited)
+        for _ in range(min(room, len(self._turned_away))):
+            has_seat = self._free_seats() > 0
+            waiting = [job for job in self._turned_away if has_seat or job in self._admission]
+            if not waiting:
+                break
+            job_id = max(waiting, key=lambda job_id: self._turned_away[job_id].claim(now_s))
+            del self._turned_away[job_id]
+            self._invited.add(job_id)
+            invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
+        return invitations
+
+    def signs_due(self) -> dict[str, Address]:
+        """The masters that get a sign of life now, by job. If there are many, only those that have
+        waited long enough."""
+        now_s = self._now_s()
+        beyond = max(0, len(self._jobs) - SIGNS_AT_ONCE_MAX)
+        pause_s = min(SIGN_PAUSE_S_MAX, beyond / SIGNS_PER_S_MAX)
+        due = {}
+        for job_id, service in self._jobs.items():
+            if now_s - service.signed_s >= pause_s:
+                service.signed_s = now_s
+                due[job_id] = service.master
+        return due
+
+    def masters(self) -> dict[str, Address]:
+        """The master of each job that this node works for, with attempts or not."""
+        return {job_id: service.master for job_id, service in self._jobs.items()}
+
+    # ------------------------------------------------------------------ silence
+
+    def heard_of(self, job_id: str) -> None:
+        """Note that the master has answered."""
+        if (service := self._jobs.get(job_id)) is not None:
+            service.heard_s = service.inquired_s = self._now_s()
+
+    def inquires(self, job_id: str) -> bool:
+        """Whether to ask the watchers now for the current master of a job."""
+        service = self._jobs.get(job_id)
+        if service is None or self._now_s() - service.inquired_s < INQUIRE_S:
+            return False
+        service.inquired_s = self._now_s()
+        return True
+
+    def learnt(self, job_id: str, known: JobStatus | JobOver | None) -> bool:
+        """Take in the watchers' answer. Returns whether the job is over or must be given up."""
+        service = self._jobs.get(job_id)
+        if service is None or isinstance(known, JobOver):
+            return service is not None
+        if known is None:
+            return self._now_s() - service.heard_s >= self._give_up_s
+        service.heard_s = self._now_s()
+        if known.master is not None and known.epoch > service.epoch:
+            service.epoch, service.master = known.epoch, known.master.address
+        return False
+
+
+def _has_bit(bits: bytes, number: int) -> bool:
+    byte = number // 8
+    return byte < len(bits) and bool(bits[byte] >> number % 8 & 1)
+
+
+# ----------------------------------------------------------------------
+# Reported outcomes, kept for the next master.
+#
+# A master can die after it accepted a report and before the ledger contains it. Then the next
+# master asks for what is not in the ledger, and the report is sent again. A ledger is written
+# within about a second, so only recent outcomes are ever needed. So the oldest are dropped first.
+
+
+KEPT_BYTES_MAX = 16 << 20
+NO_FUNCTIONS = Functions(b"", None, b"")
+
+
+class _Kept(NamedTuple):
+    order: StartAttempt  # without its work and functions
+    end: int | None  # the input record before which it ends; None: the end of its split
+    outcome: bytes  # encoded, since a tuple of thousands of sizes is much smaller so
+
+
+class KeptOutcomes:
+    """Keeps reported outcomes. Not thread-safe: its owner holds a lock."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[AttemptId, _Kept] = OrderedDict()
+        self._bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    def __contains__(self, attempt: AttemptId) -> bool:
+        return attempt in self._kept
+
+    def keep(self, order: StartAttempt, end: int | None, outcome: Outcome) -> None:
+        """Keep a reported outcome, and the part of its order that is needed to report it again."""
+        bare = msgspec.structs.replace(order, work=CheckWork(), functions=NO_FUNCTIONS)
+        encoded = msgspec.msgpack.encode(outcome)
+        self._kept[order.attempt] = _Kept(bare, end, encoded)
+        self._bytes += len(encoded)
+        while self._bytes > KEPT_BYTES_MAX:
+            self._drop(next(iter(self._kept)))
+
+    def take(self, job_id: str) -> list[tuple[StartAttempt, int | None, Outcome]]:
+        """Remove and return all kept outcomes of a job."""
+        taken = []
+        for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
+            kept = self._drop(attempt)
+            outcome: Outcome = msgpack_decoder(Outcome).decode(  # type: ignore[arg-type]  # a union
+                kept.outcome
+            )
+            taken.append((kept.order, kept.end, outcome))
+        return taken
+
+    def forget(self, job_id: str) -> None:
+        """Drop all kept outcomes of a job."""
+        for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
+            self._drop(attempt)
+
+    def _drop(self, attempt: AttemptId) -> _Kept:
+        kept = self._kept.pop(attempt)
+        self._bytes -= len(kept.outcome)
+        return kept

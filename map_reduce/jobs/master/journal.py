@@ -1,0 +1,239 @@
+"""Writes the records of a job on behalf of its master."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Concatenate, ParamSpec, TypeVar
+
+import msgspec
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.scheduling.stored import (
+    PARTS_BYTES_MAX,
+    FinalWin,
+    JobEnd,
+    JobState,
+    MapWin,
+    Shard,
+    Trouble,
+    encode_parts,
+    labels,
+    part_bytes,
+)
+from map_reduce.jobs.scheduling.tasks import (
+    Commit,
+    Written,
+)
+from map_reduce.jobs.steps import Steps, StoreBlock, TakeTurn
+from map_reduce.messages import (
+    BlockRef,
+    names,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
+from map_reduce.records.paxos import Birth, Settled
+from map_reduce.records.steps import ChangeRecord, FindSilent
+from map_reduce.transport import Clock
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+T = TypeVar("T")
+
+P = ParamSpec("P")
+
+WITHIN_S = 2.0
+"""The time limit for a call about a record. If it is exceeded, the master tries again later."""
+
+RESIGN_WITHIN_S = 0.5
+"""A master that leaves is in a hurry, and perhaps all other nodes leave too."""
+
+BEARING_AFTER_S = 0.5
+"""If a job ends this soon after its first task has started, its empty shards are never written."""
+
+BEARING_AGAIN_S = 5.0
+"""The pause after a shard could not be written."""
+
+BORN_AT_A_TIME_MAX = 16
+"""Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
+
+
+class Fenced(ClusterError):
+    """Another master has taken over, as ``lease`` shows."""
+
+    def __init__(self, job_id: str, lease: Lease) -> None:
+        super().__init__(f"job {job_id} has another master: {lease.master}, epoch {lease.epoch}")
+        self.lease = lease
+
+
+def in_turn(
+    method: Callable[Concatenate[Journal, P], Steps[T]],
+) -> Callable[Concatenate[Journal, P], Steps[T]]:
+    """Let one thread at a time run steps of a journal."""
+
+    def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
+        yield TakeTurn(journal.lock)
+        try:
+            return (yield from method(journal, *args, **kwargs))
+        finally:
+            journal.lock.release()
+
+    return steps
+
+
+class Journal:
+    """The records of one job; see the module's docstring. Threads take turns.
+
+    Args:
+        lease_s: the length of a lease that is written now.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        birth: Birth,
+        me: Member,
+        lease_s: Callable[[], float],
+    ) -> None:
+        self.wrote_s = clock.now_s()  # when a record last accepted a write
+        self.renewed_s = self.wrote_s  # when the job's own record, with the lease, last did
+        self.lease_s = lease_s()  # as last written
+        self.epoch = 0
+        self.state = JobState()
+        self._clock = clock
+        self._birth = birth
+        self._me = me
+        self._lease_now_s = lease_s
+        self.lock = threading.Lock()
+        self.expects_work = False
+        self._bear_at_s = 0.0
+        self._unborn: list[str] = []  # labels of shards that may not be written yet
+
+    @property
+    def job_id(self) -> str:
+        return self._birth.name
+
+    @in_turn
+    def claim(self, seen_epoch: int) -> Steps[JobState]:
+        """Become the master after the one of ``seen_epoch``. Returns the state in the job's record.
+
+        Raises:
+            Fenced: another node did.
+            Unreachable: no majority of the record's members answers.
+        """
+        lease_s = self._lease_now_s()
+        lease = yield from self._change("", taken_over(seen_epoch, self._me, lease_s))
+        if (lease.epoch, lease.master) != (seen_epoch + 1, self._me):
+            raise Fenced(self.job_id, lease)
+        self.epoch, self.lease_s = lease.epoch, lease_s
+        self.state = JobState.decode(lease.payload)
+        return self.state
+
+    def expect(self, splits: int, partitions: int) -> None:
+        """Note that the job's tasks start. All shards that it can need will be written soon; see
+        the module's docstring."""
+        self.expects_work = True
+        self._bear_at_s = self._clock.now_s() + BEARING_AFTER_S
+        self._unborn = list(reversed([*labels(splits, partitions, partitions)]))
+
+    @in_turn
+    def read_ledger(self, splits: int, partitions: int) -> Steps[Written]:
+        """What earlier masters have committed. They can't add to it. Raises as :meth:`claim`."""
+        cuts = self.state.cuts
+        maps: list[MapWin] = []
+        finals: list[FinalWin] = []
+        troubles: list[Trouble] = []
+        for label in labels(splits, len(cuts or ()), partitions):
+            lease = yield from self._change(label, sealed(self.epoch, self._me))
+            self._check(lease)
+            shard = Shard.decode(lease.payload)
+            maps += shard.maps
+            finals += shard.finals
+            troubles += shard.troubles
+        return Written(cuts, tuple(maps), tuple(finals), tuple(troubles))
+
+    @in_turn
+    def write(self, batch: Commit) -> Steps[None]:
+        """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
+        for label, shard in batch.shards:
+            change = owned(self.epoch, self._me, shard.encode())
+            self._check((yield from self._change(label, change)))
+        if batch.ending is None:
+            yield from self._bear()
+        if batch.cuts is None and batch.ending is None:
+            return
+        state = self.state
+        if batch.cuts is not None:
+            state = msgspec.structs.replace(state, cuts=batch.cuts)
+        if batch.ending is not None:
+            ending = msgspec.structs.replace(batch.ending, ended_at_s=time.time())
+            state = JobState(None, (yield from self._listed(ending)))
+        yield from self._write_state(state)
+
+    @in_turn
+    def renew(self) -> Steps[JobState]:
+        """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
+        yield from self._write_state(self.state)
+        yield from self._bear()
+        return self.state
+
+    @in_turn
+    def resign(self) -> Steps[None]:
+        """Let another node take over at once."""
+        yield from self._change("", resigned(self.epoch, self._me), RESIGN_WITHIN_S)
+
+    def silent(self) -> Steps[tuple[Address, ...]]:
+        """The members of the job's record that don't answer now."""
+        found: tuple[Address, ...] = yield FindSilent(self._birth.record())
+        return found
+
+    def _bear(self) -> Steps[None]:
+        """Write some of the shards that were never written, if that is due.
+
+        If one cannot be written, the job goes on: it may never be needed.
+        """
+        if self._clock.now_s() < self._bear_at_s:
+            return
+        for label in self._unborn[: -BORN_AT_A_TIME_MAX - 1 : -1]:
+            try:
+                lease = yield from self._change(label, sealed(self.epoch, self._me))
+            except ClusterError as error:
+                log.info(
+                    "job %s: its record %s could not be written yet: %s", self.job_id, label, error
+                )
+                self._bear_at_s = self._clock.now_s() + BEARING_AGAIN_S
+                return
+            self._check(lease)
+            self._unborn.pop()
+
+    def _write_state(self, state: JobState) -> Steps[None]:
+        def payload(found: bytes) -> bytes:
+            cancel = JobState.decode(found).cancel
+            return msgspec.structs.replace(state, cancel=cancel).encode()
+
+        lease_s = self._lease_now_s()
+        lease = yield from self._change("", fenced(self.epoch, payload, lease_s))
+        self._check(lease)
+        self.lease_s = lease_s
+        self.state = JobState.decode(lease.payload)
+
+    def _listed(self, ending: JobEnd) -> Steps[JobEnd]:
+        """The ending, with its parts in a block if there are many."""
+        if sum(map(part_bytes, ending.parts)) <= PARTS_BYTES_MAX:
+            return ending
+        name = names.result_parts(self.job_id, self.epoch)
+        ref: BlockRef = yield StoreBlock(name, encode_parts(ending.parts))
+        return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
+
+    def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
+        settled: Settled = yield ChangeRecord(self._birth.record(label), change, within_s)
+        self.wrote_s = self._clock.now_s()
+        if not label:
+            self.renewed_s = self.wrote_s
+        return Lease.decode(settled.state.value)
+
+    def _check(self, lease: Lease) -> None:
+        if lease.epoch != self.epoch:
+            raise Fenced(self.job_id, lease)

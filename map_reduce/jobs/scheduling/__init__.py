@@ -1,0 +1,1 @@
+"""Decides which task runs where and when, in pure code."""

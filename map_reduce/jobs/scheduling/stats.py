@@ -1,0 +1,90 @@
+"""Computes the statistics of a job from its ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.tasks import (
+    FinalTask,
+    ReduceTask,
+    Task,
+)
+from map_reduce.messages import (
+    Counts,
+    Figures,
+    JobSpec,
+    Spread,
+    block_of,
+    names,
+    size_bytes_of,
+)
+from map_reduce.tuples import NamedTuple
+
+# ----------------------------------------------------------------------
+# The cost of a job, from its ledger, at its end or when a client asks.
+
+
+class InputFigures(NamedTuple):
+    """The figures that stay the same while a job runs. Takes time in proportion to the splits."""
+
+    split_bytes: Spread
+    stored_bytes: int
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> InputFigures:
+        refs = [ref for split in spec.splits if (ref := block_of(split)) is not None]
+        refs = [
+            ref for ref in refs if names.job_of(ref.name) == spec.job_id
+        ]  # not those of other jobs
+        refs += [] if spec.functions.ref is None else [spec.functions.ref]
+        stored_bytes = sum(ref.size_bytes for ref in refs)
+        return cls(spread(map(size_bytes_of, spec.splits)), stored_bytes)
+
+
+def figures_of(read: InputFigures, partitions: int, ledger: Ledger, nodes: Nodes) -> Figures:
+    """The figures of the committed tasks. Takes time in proportion to the number of tasks."""
+    maps = [task.output.counts for task in ledger.map_tasks() if task.output is not None]
+    done = [task for task in ledger.finals if task.winner_node is not None]
+    finals = [task.counts for task in done]
+    reading = maps if ledger.maps else finals
+    counts = [*maps, *finals]
+    tasks: list[Task] = [*ledger.map_tasks(), *ledger.finals]
+    reduces = [task for task in ledger.finals[ledger.replaced :] if isinstance(task, ReduceTask)]
+    return Figures(
+        cpu_s=sum(count.user_s for count in counts),
+        watched_s=sum(count.watched_s for count in counts),
+        in_user_code_s=sum(count.in_user_code_s for count in counts),
+        input_bytes=sum(count.bytes_in for count in reading),
+        shuffled_bytes=sum(ledger.partition_bytes),
+        spilled_bytes=sum(count.spilled_bytes for count in counts),
+        stored_bytes=read.stored_bytes + _result_bytes(done),
+        nodes=len(nodes),
+        slots=nodes.slots_total,
+        attempts=sum(task.attempts_begun for task in tasks),
+        repeated=sum(max(0, task.attempts_begun - 1) for task in tasks),
+        partitions=partitions,
+        split_bytes=read.split_bytes,
+        map_s=_wall(reading),
+        partition_bytes=spread(ledger.partition_bytes),
+        reduce_bytes=spread(map(ledger.size_bytes, reduces)),
+        reduce_s=_wall(finals if reduces else ()),
+    )
+
+
+def spread(values: Iterable[float]) -> Spread:
+    """The count, sum, median and maximum of values; all 0 for no values."""
+    ordered = sorted(map(float, values))
+    if not ordered:
+        return Spread()
+    return Spread(len(ordered), sum(ordered), ordered[len(ordered) // 2], ordered[-1])
+
+
+def _wall(counts: Iterable[Counts]) -> Spread:
+    return spread(count.wall_s for count in counts)
+
+
+def _result_bytes(done: Iterable[FinalTask]) -> int:
+    parts = (task.part for task in done if task.part is not None)
+    return sum(part.ref.size_bytes for part in parts if part.ref is not None)
