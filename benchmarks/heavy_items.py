@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce import ServerInterface
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 
 def simulate(seconds: float, item: Any) -> int:

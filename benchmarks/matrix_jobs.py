@@ -23,7 +23,7 @@ from map_reduce.client.status import cluster_status, status_text
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 from map_reduce.testing import ChaosCluster, ChaosNode
 from map_reduce.transport.peers import perform
 from points import Points

@@ -36,8 +36,8 @@ from large_ring import LargeJob, LargeRing
 from map_reduce import Files, ServerInterface
 from map_reduce.client.page import ClusterShown
 from map_reduce.dashboard import PageServer
-from map_reduce.server.access import connect
-from map_reduce.server.local_cluster import LocalCluster, this_program
+from map_reduce.session.cluster import connect
+from map_reduce.session.local_cluster import LocalCluster, this_program
 from page_readers import Read, Visitor
 from scaling import JOB_ID
 

@@ -56,7 +56,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
 from map_reduce.messages.timeouts import TASKS_SILENT_S
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport import wire
 
 JOB_ID = "0" * 64

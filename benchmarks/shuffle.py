@@ -30,7 +30,7 @@ import psutil
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client import cutting as client_items
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 NODES = 3
 KEYS = 20_000

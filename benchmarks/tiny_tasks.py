@@ -24,7 +24,7 @@ import psutil
 
 from map_reduce import ServerInterface
 from map_reduce.client import text
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 SPLITS_PER_SLOT = 1_000_000  # no two files share one
 

@@ -502,7 +502,7 @@ def _node(options: argparse.Namespace) -> int:
 
 
 def _cluster(options: argparse.Namespace) -> int:
-    from map_reduce.server.local_cluster import run_detached, run_in_foreground
+    from map_reduce.session.local_cluster import run_detached, run_in_foreground
 
     if options.nodes < 1:
         raise ConfigError(f"--nodes is {options.nodes}; a ring has at least one")
@@ -633,7 +633,7 @@ def _run(options: argparse.Namespace) -> int:
     from map_reduce.client.inputs import FLAGS_OF_INPUTS, files_of
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.job import Options
-    from map_reduce.server.access import flags_for
+    from map_reduce.session.cluster import flags_for
 
     asked = Options(
         on_bad_record=options.on_bad_record,

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from map_reduce.messages import Done, GetPiece, Message, Piece, Ping, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.credentials import Token
-from map_reduce.transport.pyro import ConnectionLimits, PyroTransport, Stage
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.pyro_server import ConnectionLimits, Stage
 
 PATIENCE_S = 30.0
 

@@ -52,7 +52,8 @@ from map_reduce.readers.json_rows import ITEM_LETTERS_MAX
 from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.transport import wire
-from map_reduce.transport.pyro import ConnectionLimits, PyroTransport
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.pyro_server import ConnectionLimits
 
 PAGE = Path(__file__).parents[1] / "docs/limits.md"
 ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| ", PAGE.read_text(encoding="utf-8"), re.MULTILINE))

@@ -40,7 +40,7 @@ OF_NO_USE = {
     *("map_reduce.execution.attempt", "map_reduce.workers.child.worker"),
     *("map_reduce.testing", "simulation", "map_reduce.cli"),
     # for nodes that have neighbours
-    *("map_reduce.server.neighbours", "map_reduce.server.health", "map_reduce.server.founding"),
+    *("map_reduce.server.clustered", "map_reduce.server.health", "map_reduce.server.bootstrap"),
     *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.repair"),
     "map_reduce.transport.wire",
     # for files, and for attempts that fail

@@ -44,13 +44,13 @@ from map_reduce.errors import (
 )
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.access import Access, connect
 from map_reduce.server.discovery import (
     ClusterFile,
     credentials,
     read_cluster_file,
     write_cluster_file,
 )
+from map_reduce.session.cluster import Access, connect
 from map_reduce.util.environment import cluster_file_path
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
 from map_reduce.writers.text import check_format

@@ -28,8 +28,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.readers.frames import FrameRows
-from map_reduce.server.access import Access
 from map_reduce.server.configs import ITEMS_PER_CHUNK
+from map_reduce.session.cluster import Access
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 

@@ -71,7 +71,7 @@ from map_reduce.pickling.results import (
     lists_in,
 )
 from map_reduce.ring.lookup import replica_group
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 

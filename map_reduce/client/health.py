@@ -58,11 +58,11 @@ from map_reduce.ring.invariants import (
     principals,
     without_live_successor,
 )
-from map_reduce.server.access import Access
+from map_reduce.server.bootstrap import own_host
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
 from map_reduce.server.discovery import credentials, find_cluster
-from map_reduce.server.founding import own_host
 from map_reduce.server.health import ADVICE
+from map_reduce.session.cluster import Access
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.peers import perform
 from map_reduce.transport.wire import WARN_DAYS, Role

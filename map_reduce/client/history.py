@@ -70,8 +70,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.pickling import HERE
-from map_reduce.server.access import Access
 from map_reduce.server.configs import NodeConfig
+from map_reduce.session.cluster import Access
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder, state_folder
 from map_reduce.util.fs import make_private

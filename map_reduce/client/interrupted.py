@@ -21,7 +21,7 @@ from map_reduce.client.handle import JobHandle, JobSource
 from map_reduce.client.status import jobs_of, printable, short
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 
 NAMED_MAX = 5
 TOLD = "_told_by_map_reduce"

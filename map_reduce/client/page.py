@@ -62,8 +62,8 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
-from map_reduce.server.access import Access
-from map_reduce.server.showing import JobPrints, ScriptJob, ScriptJobs, command_here, look
+from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, command_here, look
+from map_reduce.session.cluster import Access
 from map_reduce.util.environment import ADDRESS_VARIABLE, scripts_folder, state_folder
 
 # ----------------------------------------------------------------------

@@ -28,7 +28,7 @@ from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.readers.storage.local import broken_address, is_address
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 from map_reduce.util.lazy import Late, Log
 from map_reduce.util.redaction import redact_address
 from map_reduce.writers.text import line_of, packer, split_format

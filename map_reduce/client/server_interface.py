@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from map_reduce._version import PYTHON
-from map_reduce.server import embedded
+from map_reduce.session import embedded
 from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from map_reduce.client.status import JobInfo
     from map_reduce.dashboard import PageServer
     from map_reduce.job import MapFunction, Options, ReduceFunction
-    from map_reduce.server.access import Access
     from map_reduce.server.discovery import Found
+    from map_reduce.session.cluster import Access
 
 DATASET_TTL_S = 86_400.0
 
@@ -524,8 +524,8 @@ def _connect(found: Found, address: str | None, certs: str | Path | None) -> Acc
     from map_reduce.util.machine import not_collecting
 
     with not_collecting():  # most of it is imports
-        from map_reduce.server.access import connect_found
         from map_reduce.server.configs import NodeConfig
+        from map_reduce.session.cluster import connect_found
 
         packing = bool(NodeConfig.from_environment().compression)
         access = connect_found(found, address, certs, packing=packing)

@@ -34,8 +34,8 @@ from map_reduce.messages import (
     StopNode,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.server.access import Access, connect_found
 from map_reduce.server.discovery import find_cluster, remove_cluster_file
+from map_reduce.session.cluster import Access, connect_found
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import cluster_file_path
 
@@ -56,7 +56,7 @@ def open_cluster(
 ) -> Access:
     """Return a client's access to the cluster at ``address``, or to the one that is discovered.
 
-    ``silent_s_max``: see :func:`~map_reduce.server.access.first_answer`.
+    ``silent_s_max``: see :func:`~map_reduce.server.bootstrap.first_answer`.
 
     Raises:
         NoNodeError: there is no cluster.

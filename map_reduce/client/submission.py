@@ -76,7 +76,7 @@ from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.paxos import Birth, Record, may_become_quorum
 from map_reduce.ring.lookup import CHOICES, Placement
-from map_reduce.server.access import Access, Hearing
+from map_reduce.session.cluster import Access, Hearing
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 

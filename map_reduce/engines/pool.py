@@ -49,10 +49,10 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.access import Access
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.embedded import embed_with
 from map_reduce.server.worker_pool import Elsewhere, Workplace
+from map_reduce.session.cluster import Access
+from map_reduce.session.embedded import embed_with
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import Scratch
 from map_reduce.workers.protocol import Assignment, matches

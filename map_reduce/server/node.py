@@ -9,7 +9,7 @@
     loops:  ring maintenance · directory of nodes · signs of life and housekeeping · repair ·
             care for records · watching the masters of other nodes' jobs · ticks of its own masters
 
-A node in a script has no neighbours: ``alone.py`` has the few lines that it needs in place of the
+A node in a script has no neighbours: ``standalone.py`` has the few lines that it needs in place of the
 ring and the repair, and one thread runs its loops.
 
 Simulated nodes have the same tables of what answers each request, and of what is done how often
@@ -31,7 +31,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.anti_entropy import Deletions
@@ -58,31 +58,15 @@ from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_out
 from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
 from map_reduce.jobs.history import Hearsay, History, past_of_record
 from map_reduce.jobs.master.context import Changes, Directory, Leases, Surroundings, inquire
-from map_reduce.jobs.master.master import job_of
 from map_reduce.jobs.master.registry import Masters
 from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.jobs.steps import (
-    AskEach,
-    AskNode,
-    Crew,
-    FetchBlock,
-    PutFile,
     Steps,
-    StoreBlock,
-    TakeTurn,
-    Wish,
-    in_one,
 )
 from map_reduce.messages import (
     AcceptNodes,
-    AdoptJob,
-    Answer,
-    AttemptReport,
-    AttemptsRunning,
     BlockRef,
-    CancelJob,
     CheckFiles,
-    CheckFunctions,
     Cluster,
     CompareArc,
     DamagedBlock,
@@ -93,14 +77,11 @@ from map_reduce.messages import (
     FileStamp,
     FindSuccessor,
     GetArcs,
-    GetCheck,
     GetCluster,
-    GetJob,
     GetNode,
     GetOutput,
     GetPastJobs,
     GetPiece,
-    GetTasks,
     ListPastJobs,
     Message,
     NewPastJobs,
@@ -111,13 +92,10 @@ from map_reduce.messages import (
     Piece,
     PieceStored,
     PutPiece,
-    ReleaseJob,
     ReportAttempts,
     Request,
     Route,
     StopNode,
-    SubmitJob,
-    WatchJobs,
     WhichMissing,
     WrongCluster,
     identifier_bytes,
@@ -134,15 +112,14 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
-from map_reduce.records.steps import grant
-from map_reduce.server.access import first_answer
+from map_reduce.server.bootstrap import first_answer
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.showing import SHOWING_S, Showing, command_here
+from map_reduce.server.driver import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable, ThreadDriver
+from map_reduce.server.status_file import SHOWING_S, Showing, command_here
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
 from map_reduce.transport import Transport
-from map_reduce.transport.peers import Lateness, Peers, Post, answer_each, perform
-from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock, Threads
-from map_reduce.tuples import NamedTuple
+from map_reduce.transport.peers import Lateness, Peers, Post, perform
+from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock
 from map_reduce.util.environment import history_folder
 from map_reduce.util.fs import Scratch, folder_inside, make_private
 from map_reduce.util.lazy import Log
@@ -151,9 +128,13 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import Repair
     from map_reduce.jobs.master.long_poll import Holds
     from map_reduce.ring.service import Ring
-    from map_reduce.server.alone import LoneRepair, LoneRing
+    from map_reduce.server.clustered import Neighbourhood
     from map_reduce.server.health import LastRing, Vitals
-    from map_reduce.server.neighbours import Neighbourhood
+    from map_reduce.server.standalone import LoneRepair, LoneRing
+
+
+log = Log(__name__)
+
 
 # ----------------------------------------------------------------------
 # The node's stores are in its data folder, or in memory and its temporary folder. Most nodes in
@@ -225,149 +206,6 @@ def sees(stamp: FileStamp) -> bool:
     return same and (as_it_was or here.st_size > stamp.size) and os.access(stamp.path, os.R_OK)
 
 
-# ----------------------------------------------------------------------
-# Carry out the steps of masters, watchers and attempts (``jobs/steps.py``).
-
-
-T = TypeVar("T")
-
-THREADS_MAX = {
-    Crew.MASTERS: 1000,
-    Crew.EVENTS: 8,
-    Crew.SENDERS: 8,
-    Crew.WRITERS: 16,
-    Crew.FETCHERS: 8,
-    Crew.KEEPERS: 8,
-    Crew.CHECKERS: 2,
-}
-"""Threads of each crew. A master whose record cannot be reached keeps its thread until it can."""
-
-
-class ThreadDriver:
-    """Runs steps in threads. Safe to use from many threads.
-
-    Args:
-        parallel: asks all nodes at once, for masters only. Closed with this object.
-    """
-
-    def __init__(
-        self,
-        peers: Peers,
-        records: Records,
-        blocks: RingBlocks,
-        parallel: Parallel | None = None,
-    ) -> None:
-        self._peers = peers
-        self._records = records
-        self._blocks = blocks
-        self._parallel = parallel
-        self._crews = {
-            crew: Threads(f"map-reduce-{crew.value}", threads_max=threads_max)
-            for crew, threads_max in THREADS_MAX.items()
-        }
-
-    def start(self, crew: Crew, steps: Steps[None]) -> None:
-        """Run steps soon, in a thread of the crew. After :meth:`close` they are dropped."""
-        self._crews[crew].run(partial(self.finish, steps))
-
-    def finish(self, steps: Steps[T]) -> T:
-        """Run steps in this thread. Raises what they raise."""
-        return perform(steps, self._grant)
-
-    def _grant(self, wish: Wish) -> Any:
-        match wish:
-            case TakeTurn(turn):
-                return turn.acquire()
-            case FetchBlock(ref):
-                return self._blocks.get(ref)
-            case StoreBlock(name, data):
-                return self._blocks.put(name, data)
-            case PutFile(ref, path):
-                return self._blocks.put_file(ref, Path(path))
-            case AskNode(address, message, kinds):
-                return self._peers.request(address, message, *kinds)
-            case AskEach(messages, within_s):
-                assert self._parallel is not None, "only masters ask all nodes at once"
-                return self._parallel.ask(dict(messages), within_s, lambda replies: False)
-            case _:
-                return grant(self._records, wish)
-
-    def close(self) -> None:
-        """Drop waiting steps, and return when the running ones have ended."""
-        for threads in self._crews.values():
-            threads.close()
-        if self._parallel is not None:
-            self._parallel.close()
-
-
-# ----------------------------------------------------------------------
-# Requests and rounds, for real nodes and simulated ones.
-
-
-RequestTable = dict[type[Message], Callable[[Any], Any]]
-"""The handler for each kind of request. It returns the answer; in the simulators, a handler that
-uses the disk returns steps that do so in virtual time."""
-
-SIGNS_OF_LIFE_INTERVAL_S = 0.25
-
-
-class Round(NamedTuple):
-    """What a node does again and again.
-
-    Args:
-        pause_s: returns the time until the next round.
-    """
-
-    steps: Callable[[], Steps[None]]
-    pause_s: Callable[[], float]
-
-
-class JobsHere(NamedTuple):
-    """The part of a node that deals with jobs: its own, and its attempts at those of others."""
-
-    masters: Masters
-    attempts: Attempts
-
-    def answers(self) -> RequestTable:
-        masters, attempts = self.masters, self.attempts
-
-        def hear(report: AttemptReport | AttemptsRunning) -> Answer:
-            return masters.of(job_of(report)).hear(report)
-
-        return {
-            SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
-            GetJob: lambda m: masters.of(m.job_id).status(m),
-            GetTasks: lambda m: masters.of(m.job_id).tasks(m),
-            CancelJob: lambda m: masters.cancel(m.job_id),
-            ReleaseJob: masters.release,
-            ReportAttempts: lambda m: answer_each(m.reports, hear),
-            AttemptsRunning: hear,
-            OrderAttempts: attempts.ordered,
-            WatchJobs: masters.watched,
-            AdoptJob: attempts.adopt,
-            CheckFunctions: attempts.check,
-            GetCheck: lambda m: attempts.verdict(m.check_id),
-        }
-
-    def rounds(self) -> Mapping[str, Round]:
-        masters, watcher = self.masters, self.masters.watcher
-        return {
-            "signs": Round(self._keep_house, lambda: SIGNS_OF_LIFE_INTERVAL_S),
-            "watch": Round(partial(in_one, watcher.step), lambda: watcher.pause_s),
-            "ticks": Round(partial(in_one, masters.tick), lambda: masters.tick_s),
-        }
-
-    def _keep_house(self) -> Steps[None]:
-        yield from self.attempts.signs_of_life()
-        self.masters.forget_expired()
-        self.masters.tell_of_ends()
-
-    def end(self, job_id: str, blocks: bool) -> None:
-        """Forget an ended job; with ``blocks``, its data is no longer needed either."""
-        self.attempts.end_job(job_id, blocks=blocks)
-        self.masters.over(job_id, blocks=blocks)
-
-
 DiskSteps = Generator[UseDisk, Any, Message]
 
 
@@ -436,10 +274,10 @@ def answers_about_records(keep: Callable[[Any], Any], deletions: Deletions) -> R
 
 # ----------------------------------------------------------------------
 
-log = Log(__name__)
 
 DIRECTORY_INTERVAL_S = 1.0
 ATTEMPTS_PER_SLOT_MAX = 8
+
 OTHERS_ASKED_MAX = 3
 """A node that returns asks so many nodes of its last ring, each for a second."""
 
@@ -529,11 +367,11 @@ class Node:
         alone = self._alone and config.data_folder is None
         self._ring: Ring | LoneRing
         if alone:
-            from map_reduce.server.alone import LoneRecords, LoneRepair, LoneRing
+            from map_reduce.server.standalone import LoneRecords, LoneRepair, LoneRing
 
             self._ring = LoneRing(self.peers, self._clock, cluster)
         else:
-            from map_reduce.server.neighbours import Neighbourhood, ring_of
+            from map_reduce.server.clustered import Neighbourhood, ring_of
 
             self._ring = ring = ring_of(self.peers, self._clock, cluster)
         self.blocks = RingBlocks(
@@ -671,7 +509,7 @@ class Node:
             Holds,  # late: see _build
             holds_max,  # late: see _build
         )
-        from map_reduce.server.founding import NamedSeeds, join_or_found
+        from map_reduce.server.bootstrap import NamedSeeds, join_or_found
         from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
 
         holds = self._holds = Holds(

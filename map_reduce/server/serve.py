@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import Address
+from map_reduce.server.bootstrap import AUTO, all_behind, await_name, own_addresses_of, own_host
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
 from map_reduce.server.discovery import credentials
-from map_reduce.server.founding import AUTO, all_behind, await_name, own_addresses_of, own_host
 from map_reduce.server.node import Node
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
@@ -48,7 +48,7 @@ def serve(
 
     Args:
         join: nodes of a ring, or names that stand for several nodes.
-        found: begin a ring if none of these nodes is in one: see ``founding.py``.
+        found: begin a ring if none of these nodes is in one: see ``bootstrap.py``.
         ready_fd: a file descriptor; the node writes its address there once it is a member.
         lifeline: stop when standard input ends, that is, when the process that started the node is
             gone.

@@ -39,7 +39,7 @@ from map_reduce.messages import BlockRef, GetPlace, Place
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.records.paxos import Birth, Record, Settled
 from map_reduce.ring.lookup import lookup
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.transport.peers import perform
 from map_reduce.tuples import NamedTuple

@@ -139,7 +139,7 @@ from map_reduce.records.steps import (
     RecordSteps,
     SeeReplicas,
 )
-from map_reduce.server.node import JobsHere, Round
+from map_reduce.server.driver import JobsHere, Round
 from map_reduce.testing.world import (
     SECOND_US,
     TIMEOUT_S,

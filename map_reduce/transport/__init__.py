@@ -1,6 +1,6 @@
 """Send requests to other nodes: the interfaces of a transport and a clock, and procedures.
 
-There are two transports. A node in a script needs neither (``server/alone.py``)::
+There are two transports. A node in a script needs neither (``server/standalone.py``)::
 
     memory.py          within one process, for tests
     pyro.py            between processes, over Pyro4: both sides

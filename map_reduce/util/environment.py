@@ -139,7 +139,7 @@ def history_folder(environ: Mapping[str, str] = os.environ) -> Path:
 
 def scripts_folder(environ: Mapping[str, str] = os.environ) -> Path:
     """Return the folder in which this user's scripts describe their jobs: see
-    ``server/showing.py``."""
+    ``server/status_file.py``."""
     return state_folder(environ) / "scripts"
 
 

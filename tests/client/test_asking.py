@@ -11,7 +11,7 @@ from map_reduce.client.handle import JobSource
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import GetJob, JobStatus, Message, NoJob, Progress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 
 MASTER, OTHER, THIRD = (Member(Address("node", port), 1) for port in (1, 2, 3))
 LINE = (MASTER, OTHER, THIRD)

@@ -28,7 +28,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.access import Access, connect
+from map_reduce.session.cluster import Access, connect
 
 JOB = "0" * 64
 

@@ -21,7 +21,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.dashboard import PageServer
 from map_reduce.job import Options
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 

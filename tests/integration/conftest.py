@@ -8,9 +8,9 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.server.access import Access
 from map_reduce.server.configs import ClusterConfig
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.cluster import Access
+from map_reduce.session.local_cluster import LocalCluster
 
 RING_SIZES = (1, 2, 3, 4, 5)
 

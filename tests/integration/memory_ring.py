@@ -7,9 +7,9 @@ from pathlib import Path
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.access import connect
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
+from map_reduce.session.cluster import connect
 
 QUICK = ClusterConfig(stabilize_interval_s=0.05)
 

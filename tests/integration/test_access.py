@@ -28,8 +28,8 @@ from map_reduce.messages.blocks import GetReplica, ReplicaIs
 from map_reduce.messages.identifiers import Address
 from map_reduce.records.paxos import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.embedded import embed
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.embedded import embed
+from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.credentials import AUTHORITIES_NAME
 from map_reduce.transport.wire import Role
 

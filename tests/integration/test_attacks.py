@@ -23,7 +23,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.messages import GetPiece, NoBlock, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import credentials
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.wire import Role
 

@@ -16,7 +16,7 @@ from sequential import run_sequentially
 from map_reduce import Job, JobHandle, ServerInterface, counter
 from map_reduce.client.inputs import read_inputs
 from map_reduce.client.submission import submit
-from map_reduce.server.access import Access
+from map_reduce.session.cluster import Access
 
 WAIT_S = 60
 ITEMS = 12

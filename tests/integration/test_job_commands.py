@@ -22,7 +22,7 @@ from map_reduce.client.handle import JobHandle, JobSource
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
 from map_reduce.messages import CancelJob, ReleaseJob
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.long
 

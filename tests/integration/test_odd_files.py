@@ -14,7 +14,7 @@ import pytest
 
 from map_reduce import Files, Options, ServerInterface
 from map_reduce.errors import BadRecordsError, InputError
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.long
 

@@ -29,9 +29,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.records.paxos import Birth
-from map_reduce.server.access import connect
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
+from map_reduce.session.cluster import connect
 
 pytestmark = pytest.mark.long
 

@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.job import Csv
 from map_reduce.mrjob import MRJob
 from map_reduce.mrjob.runner import MRJobRunner
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.long
 

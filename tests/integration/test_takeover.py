@@ -14,7 +14,7 @@ import pytest
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError, JobLostError
 from map_reduce.messages import GetNode, NodeStatus
-from map_reduce.server.local_cluster import LocalCluster
+from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.long
 

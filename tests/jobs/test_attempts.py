@@ -53,7 +53,7 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.node import ThreadDriver
+from map_reduce.server.driver import ThreadDriver
 from map_reduce.transport import wire
 from map_reduce.transport.peers import Peers, Post
 

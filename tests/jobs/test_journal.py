@@ -20,7 +20,7 @@ from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth
 from map_reduce.records.repair import TURN_S
-from map_reduce.server.node import ThreadDriver
+from map_reduce.server.driver import ThreadDriver
 
 PARTITIONS = 130
 

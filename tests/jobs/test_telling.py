@@ -11,7 +11,7 @@ from map_reduce.errors import ClusterError, NotListening, Unreachable
 from map_reduce.jobs.steps import TELL_TRIES, tell
 from map_reduce.messages import Done, EndJob
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.node import ThreadDriver
+from map_reduce.server.driver import ThreadDriver
 
 NODE = Member(Address("node", 1), 1)
 

@@ -28,9 +28,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
-from map_reduce.server.alone import LoneRepair, LoneRing, LoneTransport
+from map_reduce.server.clustered import ring_of
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.neighbours import ring_of
+from map_reduce.server.standalone import LoneRepair, LoneRing, LoneTransport
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import MonotonicClock
 

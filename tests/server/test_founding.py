@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ConfigError, Refused
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.founding import (
+from map_reduce.server.bootstrap import (
     NAME_S_MAX,
     SEEDS_AT_A_TIME,
     TURN_S,

@@ -20,11 +20,12 @@ from map_reduce.errors import ConfigError, Unreachable
 from map_reduce.jobs.executor.output import WorkDone
 from map_reduce.messages import Counts, Failed, Failure, MapOutput, OutputPart, ReduceOutput
 from map_reduce.messages.identifiers import Address
-from map_reduce.server import local_cluster, monitoring
+from map_reduce.server import monitoring
 from map_reduce.server.configs import NodeConfig, parse_metrics_address
 from map_reduce.server.health import Vitals
-from map_reduce.server.local_cluster import LocalCluster
 from map_reduce.server.monitoring import MonitoringServer
+from map_reduce.session import local_cluster
+from map_reduce.session.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = r"\b(?:map_reduce|process)_[a-z_]+"

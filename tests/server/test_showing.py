@@ -28,7 +28,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.timeouts import SHOWN_S_MAX
-from map_reduce.server.showing import (
+from map_reduce.server.status_file import (
     LINES_MAX,
     LOOKED_AT,
     LOOKED_AT_S,

@@ -29,10 +29,10 @@ from map_reduce.messages import Done
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import wire
 from map_reduce.transport.channel import BODY_BYTES_MAX
-from map_reduce.transport.pyro import (
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.pyro_server import (
     ConnectionLimits,
     ConnectionServer,
-    PyroTransport,
     ServedChannel,
     Stage,
 )

@@ -19,7 +19,8 @@ from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreach
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport.credentials import BulkPlane, Certificates
-from map_reduce.transport.pyro import ConnectionLimits, PyroTransport
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.transport.pyro_server import ConnectionLimits
 from map_reduce.transport.wire import Role
 
 PATIENCE_S = 30.0

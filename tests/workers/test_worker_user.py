@@ -18,7 +18,7 @@ from worker_orders import order, process_pool, run, start
 from map_reduce.errors import ConfigError
 from map_reduce.messages import MapOutput
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.embedded import embed
+from map_reduce.session.embedded import embed
 from map_reduce.workers.crashes import read_note
 from map_reduce.workers.launch import WorkerUser
 

@@ -1,7 +1,7 @@
 """The parts of a node that deal with its neighbours.
 
 They find the node's place in the ring, keep copies of blocks and members of records on it, and
-notice what is wrong with it. A node in a script uses ``alone.py`` instead, unless it has a data
+notice what is wrong with it. A node in a script uses ``standalone.py`` instead, unless it has a data
 folder.
 """
 

@@ -3,7 +3,7 @@
 Without neighbours, there is nothing to maintain, to copy or to move. What is left are a few rules
 about jobs that have ended, which this module shares with the repair of blocks and the care for
 records. It exists so that a short script need not import these two and the ring, which would take
-it 5 ms. All other nodes use ``neighbours.py``, and so does a script's node with a data folder.
+it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with a data folder.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class LoneRing:
 
     @cached_property
     def _whole(self) -> Ring:
-        from map_reduce.server.neighbours import ring_of  # late: see the module's docstring
+        from map_reduce.server.clustered import ring_of  # late: see the module's docstring
 
         ring = ring_of(self._peers, self._clock, self._cluster)
         ring.create()

@@ -22,7 +22,6 @@ from typing import IO
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.invariants import census, is_ideal
-from map_reduce.server.access import connect
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import (
     CERTS_VARIABLE,
@@ -34,6 +33,7 @@ from map_reduce.server.discovery import (
     token_path,
     write_cluster_file,
 )
+from map_reduce.session.cluster import connect
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.environment import FILE_VARIABLE, cluster_file_path

@@ -1,7 +1,7 @@
 """A client's access to a cluster: its nodes, blocks, records and settings.
 
 The cluster is either elsewhere (:func:`connect`) or a ring of one node in this process
-(:func:`map_reduce.server.embedded.embed`): the same node, whose handler is called directly.
+(:func:`map_reduce.session.embedded.embed`): the same node, whose handler is called directly.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.errors import ClusterError, NoNodeError, Unreachable
 from map_reduce.frozen import fields
-from map_reduce.messages import Cluster, Done, GetCluster, GetNode, NodeStatus, Ping, Pong
+from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup, survey
+from map_reduce.server.bootstrap import first_answer
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.transport import Posted, Transport
 from map_reduce.transport.peers import AnswerTimes, Peers, perform
@@ -38,9 +39,7 @@ if TYPE_CHECKING:  # half of what a client of a ring would import
 
 log = Log(__name__)
 
-CONNECT_TIMEOUT_S = 3.0
-CONNECT_RETRY_S = 0.2
-"""Pause before the next try: a node with too many connections closes new ones at once."""
+T = TypeVar("T")
 
 WALK_HOLDS_S = 0.01
 """How long the list of members is used again, for each member in it. To renew the list of a large
@@ -60,8 +59,6 @@ FEW = 3
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
 it is not older than ``CAPACITY_HOLDS_S``."""
-
-T = TypeVar("T")
 
 
 class Hearing:
@@ -444,46 +441,6 @@ def connect(
         closers=[transport.close],
         python=about.python,
     )
-
-
-def first_answer(
-    peers: Peers,
-    addresses: Sequence[Address],
-    *,
-    start_s_max: float = 0.0,
-    silent_s_max: float | None = None,
-) -> tuple[Address, Cluster]:
-    """Return the first of ``addresses`` that answers, and its cluster's settings.
-
-    Args:
-        start_s_max: how long to wait for a node that is just starting, and does not listen yet.
-        silent_s_max: how long to try if a node accepts the connection, but is silent; by default 30
-            seconds, since it can be busy.
-
-    Raises:
-        NoNodeError: none answers within 3 seconds, or the time for silent nodes is over; the
-            message has all errors.
-    """
-    start_s = time.monotonic()
-    silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
-    busy = True
-    problems: list[str] = []
-    while busy and time.monotonic() - start_s < silent_s_max:
-        problems, busy = [], False
-        deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
-        for number, address in enumerate(addresses):
-            share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
-            try:
-                about = peers.request(address, GetCluster(), Cluster, timeout_s=max(0.05, share_s))
-            except ClusterError as error:
-                problems.append(str(error))
-                busy = busy or (isinstance(error, Unreachable) and error.connected)
-                busy = busy or time.monotonic() - start_s < start_s_max
-                continue
-            return address, about
-        if busy:
-            time.sleep(CONNECT_RETRY_S)
-    raise NoNodeError("; ".join(problems))
 
 
 def _known_as(peers: Peers, address: Address) -> Address:

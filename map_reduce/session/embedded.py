@@ -18,9 +18,9 @@ from map_reduce.workers.interpreter import HAS_TEMPLATES, Beginning, environment
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
-    from map_reduce.server.access import Access
     from map_reduce.server.configs import ClusterConfig, NodeConfig
     from map_reduce.server.worker_pool import Workplace
+    from map_reduce.session.cluster import Access
 
 HOST, PORT = "embedded", 1
 """The host name shows in error messages that the node is embedded. Nothing listens there."""
@@ -66,9 +66,9 @@ def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -
 
 
 def _access(cluster: ClusterConfig, config: NodeConfig, hire: Callable[[], Workplace]) -> Access:
-    from map_reduce.server.access import Access  # late: see the module's docstring
-    from map_reduce.server.alone import LoneTransport
     from map_reduce.server.node import Node
+    from map_reduce.server.standalone import LoneTransport
+    from map_reduce.session.cluster import Access  # late: see the module's docstring
     from map_reduce.transport.peers import Peers
 
     workers = hire()

@@ -1,0 +1,1 @@
+"""Connects a client with nodes: those of a cluster, or one in its own process."""

@@ -1,0 +1,426 @@
+"""Accepts the connections of a node's Pyro4 daemon, within limits."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+import selectors
+import socket
+import ssl
+import threading
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from Pyro4 import core, message, util
+
+from map_reduce.errors import (
+    ProtocolError,
+)
+from map_reduce.messages import HELD, Message, Request
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.transport import Handler, Hold, ToHold
+from map_reduce.transport.channel import (
+    OBJECT_ID,
+    RESULT_HEAD,
+    Channel,
+    ConnectionLost,
+    Paces,
+    read_call,
+)
+from map_reduce.transport.credentials import (
+    Credentials,
+    Rejected,
+    let_in,
+    send_text,
+)
+from map_reduce.transport.wire import AwaitRequest, Caller, answer, hold_of
+
+log = logging.getLogger("map_reduce.transport")
+
+ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file descriptors
+WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
+LEAVING_MAX = 64  # threads of cut connections that have not ended yet
+
+
+@dataclass(frozen=True)
+class ConnectionLimits:
+    """Limits of time and number for the answering side of one daemon."""
+
+    connections_max: int = 256
+    connections_per_address_max: int = 256  # on loopback all peers have the same one
+    greetings_per_address_max: int = 256
+    greeting_s_max: float = 2.0
+    idle_s_max: float = 60.0
+    frame_s_max: float = 10.0
+    connection_s_max: float = 3600.0  # then the client must open a new one
+    close_s_max: float = 5.0
+
+    @classmethod
+    def at(cls, address: Address) -> ConnectionLimits:
+        """The limits for a daemon at this address. Outside loopback, a client that opens too many
+        connections has its own address, so a limit per address protects the others."""
+        if address.is_loopback:
+            return cls()
+        return cls(connections_per_address_max=128, greetings_per_address_max=32)
+
+
+class Stage(enum.IntEnum):
+    """What a connection is doing. Lower stages are replaced first."""
+
+    GREETING = 0
+    IDLE = 1
+    RECEIVING = 2
+    SENDING = 3
+    HANDLING = 4
+    HELD = 5  # waiting for news
+
+
+class ServedChannel(Channel):
+    """A connection of the answering side, which knows its stage."""
+
+    def __init__(self, sock: socket.socket, host: str) -> None:
+        super().__init__(sock)
+        self.host = host
+        self.caller: Caller | None = None  # not known yet
+        self.accepted_at = time.monotonic()
+        self.news = threading.Event()  # wakes its thread while its request is held
+        self.enter(Stage.GREETING)
+
+    def cut(self) -> None:
+        """Cut the connection, and wake its thread even if that waits for news."""
+        super().cut()
+        self.news.set()
+
+    def enter(self, stage: Stage) -> None:
+        """Note the stage and the time, for choosing a connection to replace."""
+        self.stage_since = (stage, time.monotonic())
+
+    def frame_begins(self) -> None:
+        if self.stage_since[0] is Stage.IDLE:
+            self.enter(Stage.RECEIVING)
+
+
+class ConnectionServer:
+    """A transport server for ``Pyro4.core.Daemon``, which calls init, loop, shutdown, close."""
+
+    def __init__(self, listener: socket.socket, limits: ConnectionLimits, name: str) -> None:
+        self.sock = listener
+        self.limits = limits
+        self.name = name
+        self.locationStr = ""
+        self._daemon: Any = None
+        self._lock = threading.Lock()
+        self._served: dict[threading.Thread, ServedChannel] = {}
+        self._leaving: set[threading.Thread] = set()
+        self._stopping = threading.Event()
+        self._turned_away = 0
+        self._warned_at = -WARN_INTERVAL_S
+        self._wake_receiver, self._wake_sender = socket.socketpair()
+        listener.setblocking(False)
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(listener, selectors.EVENT_READ)
+        self._selector.register(self._wake_receiver, selectors.EVENT_READ)
+
+    # ---- what the daemon calls
+
+    def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
+        """Pyro4 calls this while it creates the daemon; the listener is already bound."""
+        self._daemon = daemon
+        host, port = self.sock.getsockname()[:2]
+        self.locationStr = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    @property
+    def sockets(self) -> list[socket.socket]:
+        return [self.sock]
+
+    def loop(self, loopCondition: object = None) -> None:
+        """Accept until :meth:`shutdown`. Pyro4's own condition is ignored, because it uses a method
+        that Python will remove."""
+        while not self._stopping.is_set():
+            self._selector.select()
+            if self._stopping.is_set():
+                return
+            try:
+                self._accept()
+            except Exception:  # no connection may end the loop
+                log.exception("%s: a connection could not be accepted", self.name)
+                self._stopping.wait(ACCEPT_PAUSE_S)
+
+    def shutdown(self) -> None:
+        """Stop accepting and cut every connection, without waiting."""
+        with self._lock:
+            if self._stopping.is_set():
+                return
+            self._stopping.set()
+            for channel in self._served.values():
+                channel.cut()
+        self._wake_sender.send(b"!")
+
+    def close(self) -> None:
+        """Wait until every connection's thread has ended, and free the sockets.
+
+        The caller must have seen :meth:`loop` return after :meth:`shutdown`.
+        """
+        self.shutdown()
+        deadline = time.monotonic() + self.limits.close_s_max
+        with self._lock:
+            threads = [*self._served, *self._leaving]
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
+                if thread.is_alive():
+                    log.error("%s: did not end within %g s", thread.name, self.limits.close_s_max)
+        self._selector.close()
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)  # frees the port even if a fork holds the socket
+        for sock in (self.sock, self._wake_receiver, self._wake_sender):
+            sock.close()
+
+    # ---- the accept loop
+
+    def _accept(self) -> None:
+        try:
+            sock, peer = self.sock.accept()
+        except (BlockingIOError, ConnectionAbortedError, InterruptedError):
+            return  # the peer left between select and accept
+        except OSError as error:
+            log.warning("%s: cannot accept a connection: %s", self.name, error)
+            with self._lock:
+                self._give_up_one(None)
+            self._stopping.wait(ACCEPT_PAUSE_S)
+            return
+        try:
+            channel = ServedChannel(sock, peer[0])
+        except OSError:
+            sock.close()  # reset before its options could be set
+            return
+        admitted = False
+        try:
+            admitted = self._admit(channel)
+        finally:
+            if not admitted:
+                channel.close()
+        if not admitted:
+            self._turned_away += 1
+            if time.monotonic() - self._warned_at > WARN_INTERVAL_S:
+                self._warned_at = time.monotonic()
+                log.warning(
+                    "%s: too many connections; refused %d so far, the last from %s",
+                    self.name,
+                    self._turned_away,
+                    peer[0],
+                )
+
+    def _admit(self, channel: ServedChannel) -> bool:
+        """Make room for a connection and start its thread; return whether that was possible."""
+        with self._lock:
+            if self._stopping.is_set() or len(self._leaving) >= LEAVING_MAX:
+                return False
+            others = [(other.host, other.stage_since[0]) for other in self._served.values()]
+            hosts = [host for host, stage in others if stage is not Stage.HELD]
+            if (
+                hosts.count(channel.host) >= self.limits.connections_per_address_max
+                or others.count((channel.host, Stage.GREETING))
+                >= self.limits.greetings_per_address_max
+            ):
+                if not self._give_up_one(channel.host):
+                    return False
+            elif len(hosts) >= self.limits.connections_max and not self._give_up_one(None):
+                return False
+            name = f"{self.name} connection from {channel.host}"
+            thread = threading.Thread(target=self._serve, args=(channel,), name=name, daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                log.warning("%s: cannot start a thread: %s", self.name, error)
+                return False
+            self._served[thread] = channel
+            return True
+
+    def _give_up_one(self, host: str | None) -> bool:
+        """Cut the least important connection, of one address or of all. Needs the lock."""
+        candidates = [
+            (channel.stage_since, thread)
+            for thread, channel in self._served.items()
+            if host in (None, channel.host) and channel.stage_since[0] < Stage.HANDLING
+        ]
+        if not candidates:
+            return False
+        _, least = min(candidates, key=lambda candidate: candidate[0])
+        self._served.pop(least).cut()
+        self._leaving.add(least)
+        return True
+
+    # ---- one connection
+
+    def _serve(self, channel: ServedChannel) -> None:
+        try:
+            if self._daemon._handshake(channel):
+                while not self._stopping.is_set():
+                    self._daemon.handleRequest(channel)
+        except (TimeoutError, ConnectionError) as error:
+            log.debug("%s: connection from %s ended: %s", self.name, channel.host, error)
+        except ProtocolError as error:
+            log.info("%s: connection from %s was closed: %s", self.name, channel.host, error)
+        except Exception:  # an error may end its connection, never the server
+            log.exception("%s: connection from %s was closed", self.name, channel.host)
+        finally:
+            with self._lock:  # so that no other thread cuts a socket that reuses this number
+                channel.close()
+                self._served.pop(threading.current_thread(), None)
+                self._leaving.discard(threading.current_thread())
+
+
+# ----------------------------------------------------------------------
+# Held answers: the wait of the answering side, and the signs of life for the calling side.
+#
+# While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
+# Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
+# frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
+# killed node at once, because the system closes the node's sockets.
+
+
+def hold_s_of(request: Message) -> float:
+    """How long the answer can be held, according to the request."""
+    return request.hold_s if isinstance(request, HELD) else 0.0
+
+
+def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: float) -> None:
+    """Return when it is time to answer the request, and end the hold.
+
+    Raises:
+        ConnectionLost: the caller has gone or sent unexpected data, or this end closes.
+        TimeoutError: the caller did not take a sign of life within ``send_s_max``.
+    """
+    until_s = time.monotonic() + hold.hold_s
+    channel.enter(Stage.HELD)
+    channel.news.clear()
+    try:
+        hold.wake_by(channel.news.set)
+        while not channel.was_cut and (left_s := until_s - time.monotonic()) > 0:
+            if channel.news.wait(min(left_s, SIGN_OF_LIFE_S)):
+                break
+            if not channel.is_quiet():
+                raise ConnectionLost(
+                    "the caller has closed the connection, or sent data too early", midway=False
+                )
+            deadline = time.monotonic() + send_s_max
+            channel.send(message.MSG_PING, sequence, b"", b"", deadline)
+    finally:
+        hold.end()
+    if channel.was_cut:
+        raise ConnectionLost("closed by this node", midway=False)
+    channel.enter(Stage.HANDLING)
+
+
+class Rpc:
+    """The exposed object."""
+
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
+
+    def rpc(self, data: memoryview, caller: Caller, wait: AwaitRequest) -> bytes:
+        """The encoded reply to an encoded request (``wire.py``). Raises the errors of ``wait``."""
+        return answer(self._handler, data, caller, wait)
+
+
+core.expose(Rpc)
+
+
+class NodeDaemon(core.Daemon):  # type: ignore[misc]
+    """A Pyro4 daemon that reads only our frames.
+
+    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With ``paces``,
+    frames can be compressed.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        limits: ConnectionLimits,
+        name: str,
+        credentials: Credentials,
+        *,
+        plane: str,
+        welcome: str,
+        paces: Paces | None = None,
+    ) -> None:
+        self._connections = ConnectionServer(listener, limits, name)
+        self._limits = limits
+        self._credentials = credentials
+        self._plane = plane
+        self._welcome = welcome
+        self._paces = paces
+        self._to_hold: ToHold | None = None
+        super().__init__(*listener.getsockname()[:2])
+        self.objectsById.clear()  # removes Pyro.Daemon
+
+    @property
+    def transportServer(self) -> ConnectionServer:
+        return self._connections
+
+    @transportServer.setter
+    def transportServer(self, offered: object) -> None:
+        """Do nothing: Pyro4 sets its own server at the start and None at the end; ours stays."""
+
+    def answer_with(self, handler: Handler, to_hold: ToHold | None) -> None:
+        """Expose the handler. ``register`` would also tell every serializer of this process, ours
+        or not, to send such objects as proxies."""
+        self._to_hold = to_hold
+        self.objectsById[OBJECT_ID] = Rpc(handler)
+
+    def _handshake(self, conn: ServedChannel, denied_reason: str | None = None) -> bool:
+        """Exchange greetings, first of all; return whether the connection may stay."""
+        deadline = time.monotonic() + self._limits.greeting_s_max
+        try:
+            conn.caller = let_in(conn, self._credentials, self._plane, deadline)
+        except Rejected as error:
+            log.info("%s: refused %s: %s", self._connections.name, conn.host, error)
+            if not isinstance(error.__cause__, ssl.SSLError):  # then nothing more can be sent
+                send_text(conn, message.MSG_CONNECTFAIL, error.hint, deadline)
+            return False
+        # Noted before the peer knows it, so that a welcomed peer counts as such.
+        conn.enter(Stage.IDLE)
+        send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
+        if self._paces is not None:
+            conn.pack_by(self._paces.packer(conn.host))
+        return True
+
+    def handleRequest(self, conn: ServedChannel) -> None:
+        """Wait for one call, and answer it.
+
+        Raises:
+            TimeoutError, ConnectionError: the connection was idle or slow for too long, or ended.
+            ProtocolError: the frame is no call of our protocol.
+        """
+        limits = self._limits
+        if time.monotonic() - conn.accepted_at > limits.connection_s_max:
+            raise TimeoutError("the connection is too old and has to authenticate again")
+        frame = conn.receive(
+            (message.MSG_INVOKE,), time.monotonic() + limits.idle_s_max, limits.frame_s_max
+        )
+        conn.enter(Stage.HANDLING)
+        object_id, method, argument = read_call(frame.body)
+        exposed = self.objectsById.get(object_id)
+        if exposed is None:
+            raise ProtocolError(f"a call of {method!r} of an object {object_id!r}")
+        try:
+            call = util.getAttribute(exposed, method)
+        except AttributeError as error:
+            raise ProtocolError(f"a call of {method!r}: {error}") from error
+        assert conn.caller is not None  # set by the greeting
+        reply = call(argument, conn.caller, partial(self._wait, conn, frame.sequence))
+        conn.enter(Stage.SENDING)
+        deadline = time.monotonic() + limits.frame_s_max
+        conn.send(message.MSG_RESULT, frame.sequence, RESULT_HEAD, reply, deadline)
+        conn.enter(Stage.IDLE)
+
+    def _wait(self, conn: ServedChannel, sequence: int, request: Request) -> None:
+        """Wait until the request should be answered. Raises as :meth:`handleRequest`."""
+        hold = hold_of(self._to_hold, request)
+        if hold is not None:
+            await_news(conn, sequence, hold, self._limits.frame_s_max)
