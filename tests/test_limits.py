@@ -19,7 +19,6 @@ from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 from map_reduce.client.cutting import Cut, Cutter
 from map_reduce.client.inputs import read_input
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.shipping import FUNCTIONS_BYTES_MAX, pickle_functions
 from map_reduce.client.text import file_blocks, file_plan
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter
 from map_reduce.errors import (
@@ -51,6 +50,7 @@ from map_reduce.readers.csv_rows import ROW_BYTES_MAX, ROW_LINES_MAX
 from map_reduce.readers.json_rows import ITEM_LETTERS_MAX
 from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
+from map_reduce.shipping.functions import FUNCTIONS_BYTES_MAX, pickle_functions
 from map_reduce.transport import wire
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import ConnectionLimits

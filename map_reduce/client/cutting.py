@@ -12,7 +12,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -30,6 +29,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.readers.frames import FrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import pickle_items
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 

@@ -28,7 +28,6 @@ import msgspec
 from map_reduce import errors
 from map_reduce.client.inputs import AnyInput, InRing, ItemInput, RingInput, warn
 from map_reduce.client.progress import Bar, JobProgress, TimeSeen
-from map_reduce.client.shipping import unpickle, unpickle_next
 from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import (
     BlockMissingError,
@@ -72,6 +71,7 @@ from map_reduce.pickling.results import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle, unpickle_next
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 

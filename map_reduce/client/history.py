@@ -31,7 +31,6 @@ import msgspec
 from map_reduce.client.explain import Explanation, JobReport, measured, time_text
 from map_reduce.client.handle import JobSource, Skipped, error_of
 from map_reduce.client.progress import PLACES_MAX, JobProgress, Unrepeated, task_of
-from map_reduce.client.shipping import pickle_functions, unpickle
 from map_reduce.client.status import (
     JobInfo,
     jobs_of,
@@ -72,6 +71,8 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.pickling import HERE
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.items import unpickle
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder, state_folder
 from map_reduce.util.fs import make_private

@@ -22,11 +22,11 @@ import msgspec
 
 from map_reduce.client.cutting import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.shipping import pickle_items
 from map_reduce.errors import InputError, InputTypeError
 from map_reduce.jobs.scheduling.ledger import PARTITION_INPUT_BYTES
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
 from map_reduce.readers.frames import FrameRows
+from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:

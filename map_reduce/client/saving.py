@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from map_reduce.client.handle import ResultPairs, fetch_result
 from map_reduce.client.inputs import encoded_options, local_path, warn
-from map_reduce.client.shipping import unpickle_next
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.readers.storage.local import broken_address, is_address
 from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import Late, Log
 from map_reduce.util.redaction import redact_address
 from map_reduce.writers.text import line_of, packer, split_format

@@ -37,8 +37,6 @@ from map_reduce._version import PYTHON
 from map_reduce.client.cutting import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
 from map_reduce.client.handle import JobSource, error_of
 from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.shipping import pickle_functions
-from map_reduce.client.sources import digest_of_imports, slow_imports
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     BadKeyError,
@@ -77,6 +75,8 @@ from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.paxos import Birth, Record, may_become_quorum
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access, Hearing
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.modules import digest_of_imports, slow_imports
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 

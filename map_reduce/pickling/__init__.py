@@ -6,7 +6,7 @@ This extends cloudpickle with the following rules. ``pickle.loads`` opens all of
   they are sent **by value**: bytecode, definitions of classes, and the globals that they use. On a
   node they go into the ``__main__`` module, so that plain pickle finds them by name.
 - The user's other modules are **imported** on the node, from the sources that the client sends
-  before the functions (``client/shipping.py``, ``arrival.py``). So their functions and classes are
+  before the functions (``shipping/functions.py``, ``arrival.py``). So their functions and classes are
   sent by name.
 - Items, results and errors can be opened in processes without these modules: for example, another
   client can read an ended job's results. So objects of the user's modules are sent by name together
@@ -19,7 +19,7 @@ pickler                    of ``__main__``                      of the user's ot
 :class:`Pickler`           by value                             by name
 :class:`DataPickler`       by value                             by name, with the definition
 :class:`ValuePickler`      by value                             by value
-``client/shipping.py``     by value                             by name, and noted down
+``shipping/functions.py``     by value                             by name, and noted down
 ========================== ==================================== ==================================
 
 ``objects.py`` says which modules are the user's own.

@@ -1,7 +1,7 @@
 """Prepare a worker process for a job's functions.
 
 Before the functions are unpickled, their *cargo* is loaded, which the client has made
-(``client/shipping.py``)::
+(``shipping/functions.py``)::
 
     settings       environment, argv, import path            (environment.py, changes.py)
     finder         serves the sources that came, before any other
@@ -34,7 +34,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from map_reduce.pickling import changes, markers, rebuild
+from map_reduce.pickling import changes, markers, process_settings, rebuild
 from map_reduce.pickling.rebuild import HERE, Problem
 from map_reduce.tuples import NamedTuple
 from map_reduce.util import environment
@@ -123,20 +123,20 @@ def _take_in(cargo: Cargo) -> None:
     HERE.begin(main, files, is_private=cargo.is_private)
     HERE.variables = {} if cargo.is_private else cargo.variables
     environment.set_variables(cargo.variables, whole=cargo.is_private)
-    changes.begin_settings(cargo.settings)
+    process_settings.begin_settings(cargo.settings)
     for file, pieces in cargo.lines.items():
         show(file, _spread(pieces))
     if cargo.sources:
         sys.meta_path.insert(0, Finder(cargo.sources))
-    changes.prepare_django(cargo.settings)
+    process_settings.prepare_django(cargo.settings)
     if cargo.sources:
         if (added := cargo.installed.get("builtins")) is not None:  # modules can use these names
             changes.change_installed({"builtins": added})
-        with changes.own_randomness():
+        with process_settings.own_randomness():
             for source in cargo.sources:
                 if source.is_loaded:
                     importlib.import_module(source.name)
-    changes.complete_settings(cargo.settings)
+    process_settings.complete_settings(cargo.settings)
     changes.change_installed(cargo.installed)
     for name, changed in cargo.changes.items():
         changes.apply(sys.modules[name], changed)
@@ -204,7 +204,7 @@ def rehearse() -> None:
     A forked process pays some microseconds for each page of memory that it writes to first.
     """
     main, finders = sys.modules["__main__"], [*sys.meta_path]
-    same = {**changes.settings_taken(), "path": ()}
+    same = {**process_settings.settings_taken(), "path": ()}
     try:
         cargo = Cargo({}, {}, same, (), {}, variables=dict(os.environ), is_private=True)
         _take_in(pickle.loads(pickle.dumps(cargo)))

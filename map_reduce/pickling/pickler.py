@@ -26,12 +26,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.pickling import PROTOCOL, markers, objects, rebuild
-from map_reduce.pickling.functions import (
-    globals_of,
-    is_sent_by_value,
-    place_of,
-    submodules_of,
-)
+from map_reduce.pickling.introspection import globals_of, is_sent_by_value, place_of, submodules_of
 from map_reduce.pickling.objects import MAINS, is_own, is_put_together, reduced
 from map_reduce.pickling.results import Broadcast
 from map_reduce.util.lazy import Late

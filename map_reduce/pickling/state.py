@@ -4,7 +4,7 @@ The state is a graph. Each module, class, function, closure variable, container 
 the modules can reach is a :class:`ObjectNode`, so two names for one object refer to one node. Other
 objects, and the contents of large containers, are pickled as a :class:`PickledPiece`.
 
-``client/snapshot.py`` makes the graph, and ``restoring.py`` applies it in a worker process. Both
+``shipping/snapshot.py`` makes the graph, and ``restoring.py`` applies it in a worker process. Both
 take objects apart with the functions of this module.
 """
 
@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from map_reduce.pickling import PROTOCOL, objects
-from map_reduce.pickling.functions import place_of
+from map_reduce.pickling.introspection import place_of
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.tuples import NamedTuple
 

@@ -35,12 +35,13 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.client.inputs import FileInput, as_several, read_input
-from map_reduce.client.shipping import pickle_functions_by_value, pickle_items, unpickle
 from map_reduce.counters import Origin, counting, telling
 from map_reduce.errors import MapReduceError, shortened
 from map_reduce.files import Files
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.messages import InlineItems
+from map_reduce.shipping.functions import pickle_functions_by_value
+from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.testing.simulated import JobPlan, JobVerdict, UserWork, carry_out, draw_plan, shrink

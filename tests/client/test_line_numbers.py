@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from map_reduce import Options, maps, origin
-from map_reduce.client.shipping import pickle_functions
 from map_reduce.client.submission import needs_numbers
 from map_reduce.job import Job
+from map_reduce.shipping.functions import pickle_functions
 
 
 def counted(map_: Callable[..., Any], **options: Any) -> bool:

@@ -12,8 +12,8 @@ from map_reduce import WholeFiles
 from map_reduce.client import samples as module
 from map_reduce.client.inputs import RingInput, read_inputs
 from map_reduce.client.samples import picking
-from map_reduce.client.shipping import unpickle
 from map_reduce.messages import PartItems
+from map_reduce.shipping.items import unpickle
 
 
 def picked(data):

@@ -23,16 +23,13 @@ import pytest
 from cloudpickle.cloudpickle import list_registry_pickle_by_value
 
 from map_reduce import pickling
-from map_reduce.client import shipping
-from map_reduce.client.shipping import (
-    pickle_functions,
-    pickle_items,
-    unpickle,
-)
-from map_reduce.client.sources import MANY_MODULES, digest_of_imports, slow_imports
 from map_reduce.errors import FunctionError, InputTypeError
 from map_reduce.job import Job
 from map_reduce.pickling import ValuePickler, arrival, dump_bytes
+from map_reduce.shipping import functions as shipping
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.items import pickle_items, unpickle
+from map_reduce.shipping.modules import MANY_MODULES, digest_of_imports, slow_imports
 
 connection = sqlite3.connect(":memory:")
 connection.close()
@@ -505,7 +502,7 @@ def test_data_of_a_module_is_refused_if_it_is_too_large(monkeypatch):
 def test_a_package_with_too_large_a_change_is_sent_without_it(monkeypatch):
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     place = ("string", "digits"), much
-    monkeypatch.setattr("map_reduce.client.sources.changed_by_script", lambda: [place])
+    monkeypatch.setattr("map_reduce.shipping.monkeypatches.changed_by_script", lambda: [place])
     with pytest.warns(UserWarning, match=r"string\.digits is too large to be sent"):
         pickle_functions(Job(fine, fine))
 

@@ -7,9 +7,9 @@ import unittest
 
 import pytest
 
-from map_reduce.client.shipping import pickle_functions
 from map_reduce.errors import FunctionError
 from map_reduce.job import Job
+from map_reduce.shipping.functions import pickle_functions
 
 
 class App:

@@ -18,12 +18,12 @@ import pytest
 from attacks import ATTACKS
 from certificate_folders import FOREIGN_AUTHORITY, make_folder
 
-from map_reduce.client import shipping
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.messages import GetPiece, NoBlock, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import credentials
 from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.shipping import items
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.wire import Role
 
@@ -126,7 +126,7 @@ def exact_total(key: int, values: list[int]) -> Decimal:
 def test_a_client_unpickles_results_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[str] = []
 
-    class Watched(shipping._Unpickler):
+    class Watched(items._Unpickler):
         def load(self) -> object:
             opened.append(sys._getframe(2).f_globals["__name__"])
             return super().load()
@@ -134,7 +134,7 @@ def test_a_client_unpickles_results_and_nothing_else(monkeypatch: pytest.MonkeyP
     def never(*args: object, **kwargs: object) -> object:
         raise AssertionError("something is unpickled where nothing should be")
 
-    monkeypatch.setattr(shipping, "_Unpickler", Watched)
+    monkeypatch.setattr(items, "_Unpickler", Watched)
     for name in ("load", "loads"):
         monkeypatch.setattr(pickle, name, never)
     with (

@@ -9,11 +9,12 @@ import wave
 
 import pytest
 
-from map_reduce.client import sources
-from map_reduce.client.shipping import _Gathering
-from map_reduce.client.sources import CHANGES_ITEM, READS, SETS, _paths, changed_by_script
-from map_reduce.pickling import changes, dumps
+from map_reduce.pickling import changes, dumps, process_settings
 from map_reduce.pickling.changes import change_of
+from map_reduce.shipping import bytecode
+from map_reduce.shipping.bundle import _Gathering
+from map_reduce.shipping.bytecode import CHANGES_ITEM, READS, SETS, _paths
+from map_reduce.shipping.monkeypatches import changed_by_script
 
 
 def test_a_package_is_changed_when_it_is_complete(tmp_path, monkeypatch):
@@ -65,7 +66,7 @@ def test_a_logger_that_a_package_makes_in_its_own_way_is_set_after_that(tmp_path
         "root": (logging.root.level, *usual, ""),
         "stars": (logging.ERROR, *usual, "stars"),
     }
-    changes._set_logging({"disabled": 0, "loggers": loggers})
+    process_settings._set_logging({"disabled": 0, "loggers": loggers})
     try:
         assert importlib.import_module("stars").log.level == logging.ERROR
     finally:
@@ -83,7 +84,7 @@ def test_a_package_that_adds_handlers_to_its_logger_logs_each_line_once(tmp_path
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
     told = logging.ERROR, True, False, [("stderr", 0, {}, None, None)], {}, ""
-    changes._set_logging({"disabled": 0, "loggers": {"loud": told}})
+    process_settings._set_logging({"disabled": 0, "loggers": {"loud": told}})
     try:
         assert len(logging.getLogger("loud").handlers) == 1
         loud = importlib.import_module("loud")
@@ -151,13 +152,13 @@ def test_attributes_that_a_script_has_set_are_found_with_their_values(monkeypatc
     text = "wave.EMPTY = wave.slots.level = wave.names.a = 0\ndel wave.gone\nfrom wave import More"
     code = compile(text, "<script>", "exec")
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
-    monkeypatch.setattr(sources, "_code_of", lambda main: [code])
-    monkeypatch.setattr(sources, "_functions_beside", lambda main: [])
+    monkeypatch.setattr(bytecode, "code_of", lambda main: [code])
+    monkeypatch.setattr(bytecode, "functions_beside", lambda main: [])
     assert dict(changed_by_script()) == {
         ("wave", "EMPTY"): b"",
         ("wave", "slots", "level"): 5,
         ("wave", "names", "a"): 6,
-        ("wave", "gone"): sources.MISSING,
+        ("wave", "gone"): bytecode.MISSING,
     }
 
 
@@ -174,7 +175,7 @@ def test_options_that_cannot_be_sent_are_left_out(monkeypatch):
     options = {"formatter": sys._getframe(), "precision": 3}
     numpy = types.SimpleNamespace(get_printoptions=lambda: options, geterr=dict)
     monkeypatch.setitem(sys.modules, "numpy", numpy)
-    assert changes.settings_taken()["numpy"] == ({}, {"precision": 3})
+    assert process_settings.settings_taken()["numpy"] == ({}, {"precision": 3})
 
 
 def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
@@ -194,9 +195,9 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
 def test_a_setting_that_needs_a_missing_package_is_left_out():
     filters = {"log filter 0": b"conly_there\npay\n."}
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
-    told = {**changes.settings_taken(), "logging": {"disabled": 0, "loggers": lonely}}
+    told = {**process_settings.settings_taken(), "logging": {"disabled": 0, "loggers": lonely}}
     with pytest.warns(UserWarning, match="log filter 0 is not as .* No module named 'only_there'"):
-        changes.complete_settings(told)
+        process_settings.complete_settings(told)
     assert logging.getLogger("lonely").filters == []
 
 
@@ -215,8 +216,8 @@ def test_a_setters_value_is_read_only_by_a_getter_without_side_effects(monkeypat
             monkeypatch.setattr(wave, name, value, raising=False)
     code = compile("wave.set_level(3)\nwave.set_password('secret')", "<script>", "exec")
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
-    monkeypatch.setattr(sources, "_code_of", lambda main: [code])
-    monkeypatch.setattr(sources, "_functions_beside", lambda main: [])
+    monkeypatch.setattr(bytecode, "code_of", lambda main: [code])
+    monkeypatch.setattr(bytecode, "functions_beside", lambda main: [])
     [(place, value)] = changed_by_script()
     assert (place, value.__reduce__()[1][-1]) == (("wave", "set_level"), 3)
     assert not asked

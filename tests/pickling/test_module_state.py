@@ -8,8 +8,8 @@ import types
 
 import pytest
 
-from map_reduce.client.shipping import pickle_functions
 from map_reduce.job import Job
+from map_reduce.shipping.functions import pickle_functions
 
 WORKER = """
 import pickle, sys

@@ -6,13 +6,13 @@ import os
 import sys
 import warnings
 
-from map_reduce.pickling import HERE, arrival, changes
+from map_reduce.pickling import HERE, arrival, process_settings
 
 
 def state() -> object:
     main = sys.modules["__main__"]
     about = (
-        changes.settings_taken(),
+        process_settings.settings_taken(),
         dict(os.environ),
         [*sys.path],
         [*sys.meta_path],

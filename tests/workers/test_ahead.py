@@ -26,9 +26,9 @@ from worker_orders import (
     wait_for,
 )
 
-from map_reduce.client.shipping import _begun_by
 from map_reduce.messages import Functions
-from map_reduce.pickling import arrival, changes, objects, rebuild
+from map_reduce.pickling import arrival, objects, process_settings, rebuild
+from map_reduce.shipping.bundle import _begun_by
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool import spawner
 from map_reduce.workers.protocol import Imported, JobKey
@@ -75,7 +75,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
             yield "ahead", ("_multiarray_umath" in maps.read(), reader.MARK)
 
     def functions(imports: bytes, mark: str) -> Functions:
-        settings = changes.settings_taken()
+        settings = process_settings.settings_taken()
         cargo = arrival.Cargo({}, {}, settings, (), {}, variables={"MARK": mark})
         pickled = _begun_by(pickle.dumps(cargo), by_value((about, the_list, None, numpy.sort)))
         return Functions(pickled, None, imports, imports)

@@ -1,7 +1,7 @@
 """Runs common jobs faster: those that add up, that have different keys, or ready-made maps.
 
 If the combiner, or without one the reducer, is ``reducers.sum`` or a user's ``return sum(values)``
-(``client/shipping.py``), pairs are not collected into lists: ``sums[key] += value`` gives the same
+(``shipping/functions.py``), pairs are not collected into lists: ``sums[key] += value`` gives the same
 numbers in two thirds of the time, and needs memory for only one number a key. This is exact only
 for ints. Sums of floats depend on how they are grouped, newer Pythons' ``sum`` corrects their
 errors, and an object's own ``__radd__`` can return an int that is no sum. So if any value is not an

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import map_reduce
-from map_reduce.client.shipping import recognised
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.progress import Tracker
@@ -39,6 +38,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps
+from map_reduce.shipping.functions import recognised
 
 NODE = Address("127.0.0.1", 9000)
 PHASES = {MapWork: "map", ReduceWork: "reduce", WholeWork: "whole"}

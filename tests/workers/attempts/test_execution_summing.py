@@ -14,7 +14,6 @@ from execution_runs import run_job as run_parts
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce.client.shipping import recognised
 from map_reduce.counters import PlainSum
 from map_reduce.execution.functions import LoadedFunctions, adds_up
 from map_reduce.execution.map import collectors
@@ -25,6 +24,7 @@ from map_reduce.execution.shuffle.memory import Unbounded
 from map_reduce.execution.shuffle.segments import as_sums, encoded, header_of
 from map_reduce.execution.shuffle.spill import decoded_whole
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
+from map_reduce.shipping.functions import recognised
 
 
 def run_job(splits, map, reduce, combine, partitions):

@@ -15,14 +15,15 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
-from map_reduce.client.sources import inner_code, names_in
 from map_reduce.pickling import markers, objects, state, unsent
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
-from map_reduce.pickling.functions import is_sent_by_value, place_of
+from map_reduce.pickling.introspection import is_sent_by_value, place_of
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.objects import MAINS, is_own
 from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replaced_original
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
+from map_reduce.shipping.bytecode import inner_code
+from map_reduce.shipping.modules import names_in
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 

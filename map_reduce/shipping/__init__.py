@@ -1,0 +1,1 @@
+"""Packs the script's code and state for workers."""

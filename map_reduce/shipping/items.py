@@ -1,0 +1,147 @@
+"""Pickles the items of an input, and unpickles results, in the script."""
+
+from __future__ import annotations
+
+import functools
+import io
+import pickle
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO
+
+from map_reduce.errors import InputTypeError, shown
+from map_reduce.pickling import (
+    PROTOCOL,
+    DataPickler,
+    ValuePickler,
+    dump_bytes,
+    markers,
+    objects,
+    rebuild,
+)
+from map_reduce.readers.frames import FrameRows
+from map_reduce.shipping.unpicklable import find_unpicklable
+from map_reduce.util.lazy import Late
+from map_reduce.util.native import compiled
+
+TYPE_CHECKING = False  # as in ``util/environment.py``
+
+if TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+
+    from map_reduce.pickling import state
+else:
+    state = Late("map_reduce.pickling.state")
+    machinery = Late("cloudpickle.cloudpickle")
+
+
+class _MarkingPickler(ValuePickler):
+    """Pickles by value, and keeps the identity of markers. Those with mutable attributes are
+    copied, because the functions run in this process and must not change the script's objects."""
+
+    def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
+        super().__init__(file, protocol)
+        self._markers = markers.Registrar()
+
+    def reducer_override(self, value: Any) -> Any:
+        if markers.has_containers(value):
+            return NotImplemented
+        self._markers.note(value)
+        return super().reducer_override(value)
+
+
+def by_value(value: Any) -> bytes:
+    return dump_bytes(value, _MarkingPickler)
+
+
+def _as_data(value: Any) -> bytes:
+    return dump_bytes(value, DataPickler)
+
+
+def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False) -> bytes:
+    """Return the pickled list of items or, if ``keyed``, of (key, value) pairs.
+
+    ``first_index``: number of the first item, for messages.
+
+    Raises:
+        InputTypeError: an item does not pickle; the message has its number or key, and the object.
+    """
+    try:
+        if isinstance(items, FrameRows):
+            return _as_data(items)
+        plain = list(items)
+        data = None if compiled is None else compiled.Pairs().dumped(plain)
+        return _as_data(plain) if data is None else data
+    except MemoryError:
+        raise
+    except Exception as error:  # a user's __reduce__ can raise anything
+        for where, part in _parts(items, first_index, keyed):
+            found = find_unpicklable(part, _as_data)
+            if found is not None:
+                raise InputTypeError(
+                    f"{where} cannot be sent to workers: {found} Pass what map needs to make it."
+                ) from error
+        raise InputTypeError(f"the items cannot be pickled: {error}") from error
+
+
+def unpickle(data: bytes) -> Any:
+    """Unpickle results, with instances of the classes that this process already has.
+
+    It recognises definitions of classes that came from here, and leaves these classes unchanged:
+    ``pickle.loads`` would overwrite their attributes with those of the copy.
+
+    Raises:
+        Exception: any exception that the user's unpickling code raises.
+    """
+    return unpickle_next(io.BytesIO(data))
+
+
+def unpickle_next(file: BinaryIO) -> Any:
+    """Return the value of the file's next pickle, as :func:`unpickle`. Raises EOFError at its
+    end."""
+    return _Unpickler(file).load()
+
+
+def _parts(items: Sequence[Any], first_index: int, keyed: bool) -> Iterator[tuple[str, Any]]:
+    for index, item in enumerate(items, first_index):
+        if keyed:
+            key, value = item
+            yield f"the key {shown(key)}", key
+            yield f"the value of key {shown(key)}", value
+        else:
+            yield f"item {index}", item
+
+
+_MAKE_CLASSES = (
+    objects.make_class,
+    objects.make_by_package,
+    objects.make_enum,
+    rebuild.make_struct,
+)
+
+
+class _Unpickler(pickle.Unpickler):
+    """Leaves the classes that this process already has unchanged."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        super().__init__(file)
+        self._known: set[type] = set()
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if found in _MAKE_CLASSES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            return functools.partial(self._find_or_make, found)
+        if found in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
+            return functools.partial(self._fill, found)
+        return found
+
+    def _find_or_make(self, make: Any, *arguments: Any) -> type:
+        known: type | None = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
+        if known is None:
+            return make(*arguments)  # type: ignore[no-any-return]
+        self._known.add(known)  # another one would register with its installed base classes
+        return known
+
+    def _fill(self, fill: Any, made: type, state: Any) -> type:
+        if made not in self._known:
+            fill(made, state)
+        return made
