@@ -25,7 +25,7 @@ import subprocess
 import time
 
 from map_reduce.blocks.anti_entropy import Arc, Inventory, answer_comparison, difference
-from map_reduce.client.status import cluster_status
+from map_reduce.client.cluster.status import cluster_status
 from map_reduce.messages import BlockRef, CompareArc, Message
 from map_reduce.messages.identifiers import (
     Address,

@@ -34,8 +34,8 @@ import measure
 import words
 from large_ring import LargeJob, LargeRing
 from map_reduce import Files, ServerInterface
-from map_reduce.client.page import ClusterShown
-from map_reduce.dashboard import PageServer
+from map_reduce.client.dashboard.server import PageServer
+from map_reduce.client.dashboard.sources import ClusterShown
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster, this_program
 from page_readers import Read, Visitor

@@ -2,6 +2,6 @@
 
 import sys
 
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
 
 sys.exit(main())

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from map_reduce.cli import _parser
+from map_reduce.cli.entry_point import _parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.serve import stop_s_max
 

@@ -18,7 +18,7 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce import errors
-from map_reduce.cli import _parser
+from map_reduce.cli.entry_point import _parser
 from map_reduce.job import Options
 
 pytestmark = pytest.mark.long

@@ -26,11 +26,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import maps, reducers
-from map_reduce.client.cutting import item_chunks
-from map_reduce.client.inputs import read_input
-from map_reduce.client.samples import picked_rows
-from map_reduce.client.saving import place_of, save
-from map_reduce.client.text import file_plan
+from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.item_splits import item_chunks
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.inputs.sampling import picked_rows
+from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Parquet
@@ -334,8 +335,8 @@ def test_the_sample_of_a_frame_has_no_bad_records() -> None:
 
 IN_A_NEW_PROCESS = """
 import sys
-from map_reduce.client.inputs import read_input
-from map_reduce.client.text import file_plan
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.job import Parquet
 from map_reduce.execution.batches import batches_of
 

@@ -9,7 +9,7 @@ import pytest
 
 import map_reduce
 from map_reduce import Job, maps, reducers
-from map_reduce.client.commands import load_function, load_functions
+from map_reduce.cli.functions import load_function, load_functions
 from map_reduce.errors import FunctionError
 from map_reduce.pickling import dumps
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.cli import _parser
+from map_reduce.cli.entry_point import _parser
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()

@@ -35,16 +35,20 @@ OF_NO_USE = {
         "map_reduce.reducers",
         "map_reduce.transport.pyro",
         "map_reduce.records.disk",
-        "map_reduce.cli",
+        "map_reduce.cli.entry_point",
     ),
     *("map_reduce.execution.attempt", "map_reduce.workers.child.worker"),
-    *("map_reduce.testing", "simulation", "map_reduce.cli"),
+    *("map_reduce.testing", "simulation", "map_reduce.cli.entry_point"),
     # for nodes that have neighbours
     *("map_reduce.server.clustered", "map_reduce.server.health", "map_reduce.server.bootstrap"),
     *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.repair"),
     "map_reduce.transport.wire",
     # for files, and for attempts that fail
-    *("map_reduce.client.text", "map_reduce.readers.split_reader", "map_reduce.readers.lines"),
+    *(
+        "map_reduce.client.inputs.file_splits",
+        "map_reduce.readers.split_reader",
+        "map_reduce.readers.lines",
+    ),
     *("map_reduce.execution.failures", "map_reduce.execution.shuffle.memory"),
 }
 
@@ -122,7 +126,7 @@ def test_a_small_job_loads_nothing_that_it_does_not_need() -> None:
 def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("FOLDER", str(tmp_path))
     loaded = loaded_by(WITH_FILES)  # by the script or by its worker
-    assert {"map_reduce.client.saving", "map_reduce.execution.attempt"} <= loaded
+    assert {"map_reduce.client.results.save", "map_reduce.execution.attempt"} <= loaded
     slow = {"asyncio", "concurrent", "logging", "cloudpickle", "hashlib", "isal"}
     assert sorted(loaded & slow) == []
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce import cli, errors
+from map_reduce import errors
+from map_reduce.cli import logs
 from map_reduce.messages import timeouts
 from map_reduce.messages.base import ClientRequest, Message, NodeRequest, Response
 from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -108,7 +109,12 @@ LAYERS = {
 PURE = ("messages", "ring", "blocks", "records", "jobs")
 DRIVERS = {
     *("blocks/repair.py", "blocks/service.py", "blocks/store.py"),
-    *("jobs/executor/executor.py", "jobs/executor/fetch.py", "jobs/history.py", "jobs/master/long_poll.py"),
+    *(
+        "jobs/executor/executor.py",
+        "jobs/executor/fetch.py",
+        "jobs/history.py",
+        "jobs/master/long_poll.py",
+    ),
     *("jobs/master/master.py", "jobs/master/registry.py", "jobs/steps.py"),
     *("messages/base.py",),
     *("records/repair.py", "records/disk.py", "records/service.py"),
@@ -431,7 +437,7 @@ def test_the_documentation_names_no_setting_that_is_not_there():
         setting.metadata["variable"]
         for config in (ClusterConfig, NodeConfig)
         for setting in dataclasses.fields(config)
-    } | {cli.LEVEL_VARIABLE, cli.FORMAT_VARIABLE}
+    } | {logs.LEVEL_VARIABLE, logs.FORMAT_VARIABLE}
     assert set(re.findall(r"\bMR_[A-Z_]*[A-Z]", text)) == variables
 
 

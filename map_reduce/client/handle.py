@@ -13,350 +13,66 @@ this process, checked against its digest.
 from __future__ import annotations
 
 import contextlib
-import io
 import math
 import os
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-import msgspec
-
-from map_reduce import errors
-from map_reduce.client.inputs import AnyInput, InRing, ItemInput, RingInput, warn
+from map_reduce.client.cluster.poller import JobSource, error_of
+from map_reduce.client.history.records import Skipped
+from map_reduce.client.inputs.kinds import AnyInput, InRing, ItemInput, RingInput, warn
 from map_reduce.client.progress import Bar, JobProgress, TimeSeen
+from map_reduce.client.results.fetch import (
+    ResultPairs,
+    fetch_result,
+    files_of,
+    form_of,
+    pieces_of,
+    splits_of,
+)
 from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import (
-    BlockMissingError,
     ClusterError,
     ConfigError,
     JobError,
     JobLostError,
     JobTimeoutError,
     MapReduceError,
-    NotListening,
-    Refused,
-    Unreachable,
     UserCodeError,
 )
 from map_reduce.messages import (
     ENDED,
     HOLD_S_MAX,
     BlockRef,
-    Busy,
     CancelJob,
-    Done,
-    Failure,
-    GetJob,
     JobStatus,
-    NoJob,
     OutputPart,
-    PartItems,
-    ReleaseJob,
-    names,
 )
-from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
 from map_reduce.pickling.results import (
     Broadcast,
     BroadcastDict,
-    Lists,
     are_plain,
     dict_from,
     dict_in,
-    lists_in,
 )
-from map_reduce.ring.lookup import replica_group
 from map_reduce.session.cluster import Access
-from map_reduce.shipping.items import unpickle, unpickle_next
-from map_reduce.tuples import NamedTuple
+from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation, JobReport
-    from map_reduce.client.history import LogLine
+    from map_reduce.client.history.logs import LogLine
     from map_reduce.client.submission import Submitted
     from map_reduce.job import Job
 
 log = Log(__name__)
 
-LATER_S, LATER_S_MAX = 0.02, 0.5
-"""Pause before the next round if all nodes answered that they do not know yet; it grows."""
-
-BUSY_S_MAX = 30.0
-
-
-class JobSource:
-    """Asks for one job: first the node that answered last, then the nodes at its place on the ring.
-
-    Args:
-        master: the member that is probably its master.
-    """
-
-    def __init__(self, access: Access, job_id: str, master: Member | None) -> None:
-        self._access = access
-        self._job_id = job_id
-        self._best: Address | None = None if master is None else master.address
-        self._best_is_master = master is not None
-        self.asked_s = 0.0
-        """When the last request that got an answer was sent."""
-
-    def status(
-        self,
-        first_part: int = 0,
-        tally: bool = False,
-        *,
-        hold_s: float = 0.0,
-        begun: bool = True,
-    ) -> JobStatus:
-        """Return the master's answer, or else the newest one that another node has.
-
-        Args:
-            hold_s: how long the master may hold its answer until the job has ended or, if it is not
-                known to have ``begun``, until it begins. The master may always answer earlier.
-
-        Raises:
-            JobLostError: all nodes that should know the job and are there answered, and none knows
-                it.
-            NotListening: none of these nodes is there.
-            ClusterError: some nodes do not answer now, or are still reading the job's record.
-        """
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-        pause_s, until_s = LATER_S, time.monotonic() + BUSY_S_MAX
-        while time.monotonic() < until_s:
-            message = GetJob(self._job_id, first_part, tally, hold_s, begun)
-            status = self._ask_round(message)
-            if status is not None:
-                return status
-            pause.wait(pause_s)
-            pause_s = min(1.5 * pause_s, LATER_S_MAX)
-        raise Refused(
-            f"job {self._job_id}: the nodes that know it are still reading its record; try again "
-            "in a few seconds"
-        )
-
-    def _ask_round(self, message: GetJob) -> JobStatus | None:
-        """Ask each node once. None if the nodes that know the job are still reading its record."""
-        found: JobStatus | None = None
-        problems: list[str] = []
-        answered = busy = silent = False
-        named: list[Address] = []
-        for address in self._candidates(named):
-            try:
-                reply = self._ask_one(address, message)
-            except ClusterError as error:
-                problems.append(str(error))
-                silent = silent or not isinstance(error, NotListening)
-                continue
-            answered = True
-            busy = busy or isinstance(reply, Busy)
-            if not isinstance(reply, JobStatus):
-                continue
-            is_master = reply.master is not None and reply.master.address == address
-            if is_master or reply.progress.phase in ENDED:
-                self._best, self._best_is_master = address, is_master
-                return reply
-            if found is None or reply.epoch > found.epoch:
-                found = reply
-            if reply.master is not None:
-                named.append(reply.master.address)
-        if found is not None:
-            return found
-        if busy:
-            return None
-        if answered and not silent:
-            raise JobLostError(
-                f"no node knows job {self._job_id} any more: its results were released, or have "
-                "expired. Submit the job again"
-            )
-        who = "the nodes that may know it do not answer" if answered else "no node answers"
-        kind = Unreachable if silent else NotListening
-        raise kind(f"job {self._job_id}: {who}; {'; '.join(problems)}")
-
-    def _ask_one(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
-        may_hold = self._best_is_master and address == self._best
-        if not may_hold:
-            message = msgspec.structs.replace(message, hold_s=0.0)
-        self.asked_s = time.monotonic()
-        try:
-            return self._access.peers.request(address, message, JobStatus, Busy, NoJob)
-        except ClusterError:
-            if may_hold:
-                self._best_is_master = False  # from now on, first ask it for a sign of life
-            raise
-
-    def release(self) -> None:
-        """Release the job. If its master is known, do not wait for the answer.
-
-        Raises:
-            ClusterError: no node answers.
-        """
-        message, peers = ReleaseJob(self._job_id), self._access.peers
-        if self._best is not None and self._best_is_master:
-            posted = peers.post(self._best, message, peers.timeout_s)
-            if posted is not None:
-                self._access.read_later(posted, partial(self.tell, message))
-                return
-        self.tell(message)
-
-    def tell(self, message: CancelJob | ReleaseJob) -> bool:
-        """Send the message to a node that knows the job; False if no node does.
-
-        Raises:
-            ClusterError: no node answers.
-        """
-        problems = []
-        answered = False
-        for address in self._candidates([]):
-            try:
-                reply = self._access.peers.request(address, message, Done, NoJob)
-            except ClusterError as error:
-                problems.append(str(error))
-                continue
-            answered = True
-            if isinstance(reply, Done):
-                return True
-        if not answered:
-            raise Unreachable(f"job {self._job_id}: no node answers; {'; '.join(problems)}")
-        return False
-
-    def _candidates(self, named: list[Address]) -> Iterator[Address]:
-        """Yield each node to ask once: those that answers have ``named`` first."""
-        tried: set[Address] = set()
-        line = self._line()
-        while (address := named.pop() if named else next(line, None)) is not None:
-            if address not in tried:
-                tried.add(address)
-                yield address
-
-    def _line(self) -> Iterator[Address]:
-        """Yield the nodes that may know the job, best first. Look up the ring only if the first one
-        does not help."""
-        if self._best is not None:
-            yield self._best
-        try:
-            line = self._access.locate(identifier_of(self._job_id))
-        except ClusterError:
-            line = self._access.members()  # another way into the ring
-            line = self._access.locate(identifier_of(self._job_id)) if line else ()
-        for member in replica_group(line, self._access.cluster.replicas):
-            yield member.address
-
-
-# ----------------------------------------------------------------------
-# Turn a failure that was sent as data back into an exception.
-
-
-def error_of(failure: Failure) -> errors.MapReduceError:
-    """Return the exception for a failure, with the user's own exception as its cause if it has
-    one."""
-    kind = getattr(errors, failure.kind, None)
-    if not (isinstance(kind, type) and issubclass(kind, errors.MapReduceError)):
-        return errors.JobError(f"{failure.kind}: {failure.message}")
-    if issubclass(kind, errors.UserCodeError):
-        return errors.with_type_of(kind, failure.message, _original(failure))
-    return kind(failure.message)
-
-
-def _original(failure: Failure) -> BaseException | None:
-    if not failure.exception:
-        return None
-    try:
-        original = unpickle(failure.exception)
-    except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
-        return None
-    return original if isinstance(original, BaseException) else None
-
-
-# ------------------------------------------------------------------ results
-
-
-JOINED_BYTES_MAX = 64 << 10
-"""Largest size of small parts that are joined to one split."""
-
-ResultPairs = list[tuple[Any, Any]]
-
-
-def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
-    """Yield one task's results, at most some tens of thousands at a time.
-
-    Raises:
-        UserCodeError: the results do not unpickle in this process.
-        ClusterError: no node that answers has the results.
-    """
-    with _opened(part, access) as file:
-        yield from lists_in(file, job_id, unpickle_next)
-
-
-def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
-    """Write a part of a job's results to ``path`` and return it.
-
-    Raises:
-        JobLostError: the results were released, or have expired.
-        ClusterError: no node that answers has the results.
-    """
-    try:
-        return access.blocks.fetch(ref, path)
-    except BlockMissingError:
-        with contextlib.suppress(ClusterError):
-            JobSource(access, names.job_of(ref.name), None).status()
-        raise
-
-
-@contextlib.contextmanager
-def _opened(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
-    if part.ref is None:
-        yield io.BytesIO(part.inline)
-        return
-    import tempfile  # late: small results come with the job's end
-
-    with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
-        path = fetch_result(part.ref, Path(folder) / "part", access)
-        file = open(path, "rb")  # noqa: SIM115  it outlives its name, so nothing can be left behind
-    with file:
-        yield file
-
-
-def pieces_of(part: OutputPart, access: Access, job_id: str) -> Iterator[ResultPairs]:
-    """Yield the same results as (key, value) pairs. Raises as :func:`lists_of`."""
-    for keys, values in lists_of(part, access, job_id):
-        yield list(zip(keys, values, strict=True))
-
-
-def _files_of(
-    parts: Iterable[OutputPart], access: Access
-) -> Generator[tuple[BinaryIO, int], None, None]:
-    """Yield each part's file, which is open until the next one, and its number of results."""
-    for part in parts:
-        with _opened(part, access) as file:
-            yield file, part.records
-
-
-def form_of(status: JobStatus) -> str:
-    """Return the format in which an ended job's tasks have written its results; "" for pairs."""
-    if not status.parts:
-        return ""
-    first = status.parts[0]
-    return f"{first.form}.{first.packing}" if first.packing else first.form
-
-
-def splits_of(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
-    """Return the parts as the input of another job, in order: a split for each block, and one for
-    neighbours that are small enough to be sent with the job."""
-    splits: list[PartItems] = []
-    for part in parts:
-        last = splits[-1] if splits else None
-        inline = part.inline if last is None else last.inline + part.inline
-        joins = last is not None and last.ref is None and part.ref is None
-        if last is not None and joins and len(inline) <= JOINED_BYTES_MAX:
-            splits[-1] = PartItems(inline, None, last.count + part.records)
-        elif part.records:
-            splits.append(PartItems(part.inline, part.ref, part.records))
-    return tuple(splits)
-
+StatusOrNone = TypeVar("StatusOrNone", JobStatus, JobStatus | None)
 
 # ------------------------------------------------------------------ the handle
 
@@ -374,19 +90,6 @@ rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
 
 MISSING_S_MAX = 5.0
 """How long a job waits for nodes before the user is told: one that restarts is back by then."""
-
-StatusOrNone = TypeVar("StatusOrNone", JobStatus, JobStatus | None)
-
-
-class Skipped(NamedTuple):
-    """A record or key that was left out."""
-
-    where: str
-    """Such as "line 17 of /data/a.txt", "item 3", "key 'x'"."""
-    record: str
-    """The record's repr, cut to 200 characters; "" for keys, and if it is not known."""
-    error: str
-    """The error, cut to 500 characters."""
 
 
 class JobHandle(InRing):
@@ -546,7 +249,7 @@ class JobHandle(InRing):
         Raises:
             ClusterError: no node answers.
         """
-        from map_reduce.client.history import JobLog
+        from map_reduce.client.history.logs import JobLog
 
         self._access.check_usable()
         return JobLog(self._access, self.id).new()
@@ -568,7 +271,7 @@ class JobHandle(InRing):
             JobError: the record was not kept; the message says why.
             Exception: what the function raises.
         """
-        from map_reduce.client.history import again, calls_of, chosen, kept_functions
+        from map_reduce.client.history.replay import again, calls_of, chosen, kept_functions
 
         status = self._ask(tally=True)
         call = chosen(calls_of(status.failure, status.tally), number)
@@ -609,7 +312,7 @@ class JobHandle(InRing):
             if self._results is None:
                 self._check_kept()
                 status = self._of_pairs(self._successful(start_s, timeout_s))
-                with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
+                with contextlib.closing(files_of(self._all_parts(status), self._access)) as files:
                     parts = [(file.read(), records) for file, records in files]
                 if all(are_plain(data) for data, _ in parts):
                     self._results = Broadcast(parts, self.id)
@@ -702,7 +405,8 @@ class JobHandle(InRing):
                 format, or no longer divisible by keys.
             MapReduceError: others, as :meth:`stream` does.
         """
-        from map_reduce.client.saving import place_of, save, save_written, warn_of_name
+        from map_reduce.client.results.destinations import place_of, warn_of_name
+        from map_reduce.client.results.save import save, save_written
         from map_reduce.writers.text import check_format
 
         if format:
@@ -835,7 +539,7 @@ class JobHandle(InRing):
 
     def _interrupted(self, interrupt: KeyboardInterrupt) -> None:
         """If the job ends with this process, cancel it and delete its data."""
-        from map_reduce.client.interrupted import give_up  # seldom needed
+        from map_reduce.client.interrupts import give_up  # seldom needed
 
         give_up(self._access, interrupt, [self] if self._outlives and self.is_running else [])
         if self._access.is_embedded:
@@ -847,7 +551,10 @@ class JobHandle(InRing):
         """Return the status at the end. If the job failed, its data is deleted."""
         status = self._wait(start_s, timeout_s)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
-            from map_reduce.client.history import calls_of, keep_quietly  # seldom needed
+            from map_reduce.client.history.replay import (
+                calls_of,  # seldom needed
+                keep_quietly,  # seldom needed
+            )
 
             keep_quietly(self.id, self._job, calls_of(status.failure, status.tally))
         if status.failure is not None:
@@ -915,7 +622,8 @@ class JobHandle(InRing):
                 hearing.pause(pause_s, pause_s_max)
 
     def _tell_of_missing(self, status: JobStatus, bar: Bar) -> None:
-        from map_reduce.client.status import missed, short  # seldom needed
+        from map_reduce.client.cluster.jobs import short  # seldom needed
+        from map_reduce.client.cluster.status import missed  # seldom needed
 
         nodes = missed(status.waiting_for, [str(member) for member in self._access.last_members])
         text = (
@@ -934,7 +642,7 @@ class JobHandle(InRing):
                 f"job {self.id} ended when its ServerInterface was closed; fetch results before "
                 "that, inside the `with` block"
             )
-        from map_reduce.client.status import short  # seldom needed
+        from map_reduce.client.cluster.jobs import short  # seldom needed
 
         return (
             f"the ServerInterface of job {self.id} was closed. The job is still running: "
@@ -993,7 +701,7 @@ class JobHandle(InRing):
 
     def _fetch(self, status: JobStatus) -> dict[Any, Any]:
         try:
-            with contextlib.closing(_files_of(self._all_parts(status), self._access)) as files:
+            with contextlib.closing(files_of(self._all_parts(status), self._access)) as files:
                 return dict_in(files, self.id, unpickle_next)
         except UserCodeError:
             self.release()

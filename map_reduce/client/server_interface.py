@@ -17,23 +17,30 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from map_reduce._version import PYTHON
+from map_reduce.client.cluster.jobs import jobs_of, printable, short
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.interrupts import say
+from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.messages import ENDED
 from map_reduce.session import embedded
+from map_reduce.session.cluster import Access
 from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
+
 if TYPE_CHECKING:
     from pathlib import Path
     from typing import Any, TextIO
 
+    from map_reduce.client.cluster.jobs import JobInfo
+    from map_reduce.client.dashboard.server import PageServer
     from map_reduce.client.explain import Explanation
-    from map_reduce.client.handle import JobHandle
-    from map_reduce.client.history import JobRecord
-    from map_reduce.client.inputs import Dataset
-    from map_reduce.client.status import JobInfo
-    from map_reduce.dashboard import PageServer
+    from map_reduce.client.history.records import JobRecord
+    from map_reduce.client.inputs.kinds import Dataset
     from map_reduce.job import MapFunction, Options, ReduceFunction
     from map_reduce.server.discovery import Found
-    from map_reduce.session.cluster import Access
+
 
 DATASET_TTL_S = 86_400.0
 
@@ -87,7 +94,7 @@ class ServerInterface:
         self._last: JobHandle | None = None
         self._access, self.where = _open(address, certs, slots)
         if self._access.is_embedded:
-            from map_reduce.client.progress import LivePrints  # a worker process is starting
+            from map_reduce.client.history.logs import LivePrints  # a worker process is starting
 
             self._access.listen(LivePrints(prints).show)
         self._started: weakref.WeakSet[JobHandle] = weakref.WeakSet()
@@ -146,7 +153,7 @@ class ServerInterface:
             ClusterError: the cluster does not answer, or did not begin the job within 60 s.
         """
         from map_reduce.client.handle import JobHandle
-        from map_reduce.client.inputs import held, read_inputs
+        from map_reduce.client.inputs.kinds import held, read_inputs
         from map_reduce.client.submission import submit
         from map_reduce.job import Job, Options
 
@@ -191,7 +198,7 @@ class ServerInterface:
             ClusterError: the cluster does not answer, or did not store it.
         """
         from map_reduce.client.handle import JobHandle
-        from map_reduce.client.inputs import Dataset, no_map, no_reduce, read_input
+        from map_reduce.client.inputs.kinds import Dataset, no_map, no_reduce, read_input
         from map_reduce.client.submission import store
         from map_reduce.job import Job, Options
 
@@ -232,9 +239,9 @@ class ServerInterface:
             UserCodeError: as :meth:`JobHandle.result` does.
         """
         from map_reduce.client.explain import estimated
-        from map_reduce.client.handle import JobHandle, JobSource
-        from map_reduce.client.inputs import held, read_inputs
-        from map_reduce.client.samples import sample_of
+        from map_reduce.client.handle import JobHandle
+        from map_reduce.client.inputs.kinds import held, read_inputs
+        from map_reduce.client.inputs.sampling import sample_of
         from map_reduce.client.submission import submit
         from map_reduce.job import Job, Options
 
@@ -271,8 +278,8 @@ class ServerInterface:
             JobLostError: no node knows the job: it was released, or its results have expired.
             ClusterError: the cluster does not answer.
         """
-        from map_reduce.client.handle import JobHandle, JobSource
-        from map_reduce.client.status import find_job
+        from map_reduce.client.cluster.jobs import find_job
+        from map_reduce.client.handle import JobHandle
         from map_reduce.client.submission import Submitted
 
         access = self._settled()
@@ -292,7 +299,6 @@ class ServerInterface:
 
         Jobs whose results were released are missing: see :meth:`history`.
         """
-        from map_reduce.client.status import jobs_of
 
         return jobs_of(self._settled())
 
@@ -307,7 +313,7 @@ class ServerInterface:
         Raises:
             ConfigError: the port is in use.
         """
-        from map_reduce.client.page import page_of
+        from map_reduce.client.dashboard.sources import page_of
 
         self._access.check_usable()
         with self._lock:
@@ -326,7 +332,7 @@ class ServerInterface:
         Raises:
             ClusterError: no node answers.
         """
-        from map_reduce.client.history import ClusterMemory, past_jobs
+        from map_reduce.client.history.records import ClusterMemory, past_jobs
 
         return past_jobs(ClusterMemory(self._settled()), count)
 
@@ -341,7 +347,7 @@ class ServerInterface:
             JobLostError: nothing is remembered about it.
             ClusterError: no node answers.
         """
-        from map_reduce.client.history import record_of
+        from map_reduce.client.history.records import record_of
 
         return record_of(self._settled(), job_id)
 
@@ -387,7 +393,7 @@ class ServerInterface:
         try:
             yield
         except KeyboardInterrupt as interrupt:
-            from map_reduce.client.interrupted import give_up  # seldom needed
+            from map_reduce.client.interrupts import give_up  # seldom needed
 
             give_up(self._access, interrupt, [], f"interrupted; {undone}")
             raise
@@ -395,7 +401,7 @@ class ServerInterface:
 
 def _interrupted(access: Access, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
-    from map_reduce.client.interrupted import give_up, unfinished  # seldom needed
+    from map_reduce.client.interrupts import give_up  # seldom needed
 
     give_up(access, interrupt, [] if access.is_embedded else unfinished(started))
 
@@ -415,7 +421,7 @@ def _end(access: Access, started: Iterable[JobHandle]) -> None:
 def _tell_of_lost(access: Access, started: Iterable[JobHandle]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
     if access.is_embedded and access.is_open and any(job.is_running for job in started):
-        from map_reduce.client.interrupted import tell_of_lost  # seldom needed
+        # seldom needed
 
         tell_of_lost(started)
 
@@ -520,7 +526,6 @@ def _is_a_task() -> bool:
 
 def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
     # Imported here because an embedded node needs no network.
-    from map_reduce.errors import ClusterError
     from map_reduce.util.machine import not_collecting
 
     with not_collecting():  # most of it is imports
@@ -532,3 +537,22 @@ def _connect(found: Found, address: str | None, certs: str | Path | None) -> Acc
     with contextlib.suppress(ClusterError):
         access.members()  # learns the other nodes, in case this one dies
     return access
+
+
+def unfinished(jobs: Iterable[JobHandle]) -> list[JobHandle]:
+    """Return the jobs that still run, as far as the cluster tells."""
+    found = []
+    for job in list(jobs):
+        with contextlib.suppress(MapReduceError):
+            if job.is_running and job.state not in ENDED:
+                found.append(job)
+    return found
+
+
+def tell_of_lost(jobs: Iterable[JobHandle]) -> None:
+    """Warn of jobs that have not ended, because their node is about to close."""
+    for job in unfinished(jobs):
+        say(
+            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
+            "this script ends: wait for it with result(), save() or wait()"
+        )

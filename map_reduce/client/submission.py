@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from map_reduce._version import PYTHON
-from map_reduce.client.cutting import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
-from map_reduce.client.handle import JobSource, error_of
-from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.cluster.poller import JobSource, error_of
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.splitter import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     BadKeyError,
@@ -81,7 +81,7 @@ from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
-    from map_reduce.client.samples import SampleInput
+    from map_reduce.client.inputs.sampling import SampleInput
 
 log = Log(__name__)
 POLL_S = 0.0005
@@ -323,7 +323,7 @@ class _Submission:
         cutter = Cutter(self._access, self._slots, self._put_input, check, numbered=numbered)
         sources = [*map(cutter.settled, sources)]
         if self._job.sort:
-            from map_reduce.client.samples import picking  # late: few jobs sort
+            from map_reduce.client.inputs.sampling import picking  # late: few jobs sort
 
             sources, pick = picking(sources)
         return self._submit(functions, cutter.cut(sources), pick)

@@ -351,7 +351,7 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HealthProblem(msgspec.Struct, frozen=True, array_like=True):
-    """A problem that needs people: a word for programs, to which ``client/health.py`` gives an exit
+    """A problem that needs people: a word for programs, to which ``cli/health.py`` gives an exit
     status, and a text for people."""
 
     word: str

@@ -44,7 +44,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Protocol
 
-from map_reduce.client.inputs import local_path
+from map_reduce.client.inputs.kinds import local_path
 from map_reduce.counters import Begun, PerTask, beginning, counter, origin
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.compat import variables_of

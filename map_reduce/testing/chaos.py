@@ -33,7 +33,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from map_reduce.client.health import RingReport, report_text
+from map_reduce.client.cluster.ring_report import RingReport, report_text
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages import BlockRef, GetPlace, Place
 from map_reduce.messages.identifiers import distance, identifier_of

@@ -8,8 +8,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.cutting import lasting
-from map_reduce.client.inputs import (
+from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs.item_splits import lasting
+from map_reduce.client.inputs.kinds import (
     FileInput,
     InRing,
     ItemInput,
@@ -18,8 +19,7 @@ from map_reduce.client.inputs import (
     held,
     read_input,
 )
-from map_reduce.client.odd_rows import warn_of_odd_rows
-from map_reduce.client.text import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs.table_warnings import warn_of_odd_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import batches_of, origin_of
 from map_reduce.messages import BlockRef, BlockText, Split

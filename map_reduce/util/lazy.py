@@ -4,9 +4,9 @@ Every module costs a script some time, when it starts and again when it ends. So
 small jobs need, such as the reading of files, is named like this at the top of those that use it::
 
     if TYPE_CHECKING:
-        from map_reduce.client import text
+        from map_reduce.client.inputs import file_splits as text
     else:
-        text = Late("map_reduce.client.text")
+        text = Late("map_reduce.client.inputs.file_splits")
 
 ``tests/test_start.py`` holds what a small job imports.
 """

@@ -1,7 +1,7 @@
 """Write results as text: one line or several for each result.
 
 Two places use these formats: reduce tasks, if a job was started with ``save_as``
-(``execution/shuffle/segments.py``), and the client, for results that it fetches (``client/saving.py``).
+(``execution/shuffle/segments.py``), and the client, for results that it fetches (``client/results/save.py``).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import pytest
 from certificate_folders import write_folder
 from cryptography.x509 import load_pem_x509_certificate
 
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
 from map_reduce.transport.authority import Pair, issue, issue_to, now
 from map_reduce.transport.credentials import Certificates

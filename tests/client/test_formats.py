@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.commands import write_results
+from map_reduce.cli.output import write_results
 from map_reduce.errors import OutputError
 from map_reduce.writers.text import line_of
 from map_reduce.writers.values import encoded, json_encoder

@@ -13,7 +13,7 @@ import pytest
 
 from map_reduce.client import server_interface
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.interrupted import undisturbed
+from map_reduce.client.interrupts import undisturbed
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobCancelledError, JobLostError
 from map_reduce.pickling.rebuild import HERE

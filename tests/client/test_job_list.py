@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import Options
-from map_reduce.client import history
+from map_reduce.client.cluster.jobs import JobInfo, best_of
+from map_reduce.client.cluster.status import missed
+from map_reduce.client.history import records
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.status import JobInfo, best_of, missed
 from map_reduce.errors import JobLostError
 from map_reduce.messages import JobLine, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
@@ -42,16 +43,16 @@ def test_a_missing_node_is_distinguished_from_the_one_now_at_its_address():
 def test_no_time_is_told_of_a_job_that_has_no_master_to_know_it(monkeypatch):
     status = JobStatus("job", "words", Progress("watched"), (), 0, None, None)
     source = SimpleNamespace(status=lambda tally: status)
-    monkeypatch.setattr(history, "find_any_job", lambda access, beginning: "job")
-    monkeypatch.setattr(history, "remembered", lambda memory, job_id: None)
-    monkeypatch.setattr(history, "JobSource", lambda *where: source)
+    monkeypatch.setattr(records, "find_any_job", lambda access, beginning: "job")
+    monkeypatch.setattr(records, "remembered", lambda memory, job_id: None)
+    monkeypatch.setattr(records, "JobSource", lambda *where: source)
     access = SimpleNamespace(cluster=SimpleNamespace(replicas=5))
-    record = history.record_of(access, "job")
+    record = records.record_of(access, "job")
     assert record.submitted_at_s is None
     assert "submitted" not in str(record)
     assert "took" not in str(record)
     status = JobStatus("job", "words", Progress("map", elapsed_s=91), (), 0, None, None)
-    assert "took       91 s" in str(history.record_of(access, "job"))
+    assert "took       91 s" in str(records.record_of(access, "job"))
 
 
 def test_jobs_are_listed_and_attached_to():

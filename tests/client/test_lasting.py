@@ -7,11 +7,11 @@ import xml.etree.ElementTree as ElementTree
 
 import pytest
 
-from map_reduce.client import lasting as module
-from map_reduce.client.cutting import item_chunks, lasting
-from map_reduce.client.inputs import read_input
-from map_reduce.client.lasting import WATCHED
-from map_reduce.client.samples import picking
+from map_reduce.client.inputs import snapshots
+from map_reduce.client.inputs.item_splits import item_chunks, lasting
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.inputs.sampling import picking
+from map_reduce.client.inputs.snapshots import WATCHED
 from map_reduce.errors import InputTypeError
 
 COUNT = 100
@@ -122,7 +122,7 @@ def test_a_sample_for_sorting_is_of_what_items_were():
 def test_items_that_stay_as_they_are_are_not_copied():
     rows = [[number] for number in range(COUNT)]
     assert all(map(lambda a, b: a is b, lasting(iter(rows)), rows))
-    large = bytearray(module.SHARED_BYTES_MAX)
+    large = bytearray(snapshots.SHARED_BYTES_MAX)
     given = [*lasting((number, large) for number in range(COUNT))]
     assert all(same is large for _, same in given)
     assert all(same is large for same in lasting(itertools.repeat(large, COUNT)))

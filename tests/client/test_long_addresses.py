@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from map_reduce.blocks.health import Health
-from map_reduce.client.health import RingReport, report_text
-from map_reduce.client.status import ClusterStatus, status_text
+from map_reduce.cli.status import status_text
+from map_reduce.client.cluster.ring_report import RingReport, report_text
+from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.messages import NodeStatus, Place
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth

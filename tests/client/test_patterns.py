@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs import FileInput, matches, read_input
-from map_reduce.client.saving import place_of
+from map_reduce.client.inputs.kinds import FileInput, matches, read_input
+from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.job import Files
 

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from map_reduce import WholeFiles
-from map_reduce.client import samples as module
-from map_reduce.client.inputs import RingInput, read_inputs
-from map_reduce.client.samples import picking
+from map_reduce.client.inputs import sampling
+from map_reduce.client.inputs.kinds import RingInput, read_inputs
+from map_reduce.client.inputs.sampling import picking
 from map_reduce.messages import PartItems
 from map_reduce.shipping.items import unpickle
 
@@ -51,7 +51,7 @@ def test_a_mapping_keeps_its_keys():
 
 
 def test_large_items_are_fewer(monkeypatch):
-    monkeypatch.setattr(module, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(sampling, "BYTES_MAX", 10_000)
     _, pairs = picked(["x" * 1000] * 100)
     assert 4 <= len(pairs) <= 10
     _, pairs = picked(["x" * 100_000] * 3)
@@ -65,12 +65,12 @@ def test_lines_of_files_from_all_over(tmp_path):
     large.write_text("".join(f"line {n:07}\r\n" for n in range(300_000)))
     small.write_text("only\n")
     _, pairs = picked([large, small])
-    assert module.RECORDS_MAX / 2 <= len(pairs) <= module.RECORDS_MAX
+    assert sampling.RECORDS_MAX / 2 <= len(pairs) <= sampling.RECORDS_MAX
     lines = [line for _, line in pairs]
     numbers = sorted(int(line[5:]) for line in lines if line.startswith("line"))
     assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}  # none is cut
     gaps = [after - before for before, after in itertools.pairwise(numbers)]
-    assert max(gaps) < 300_000 / module.PLACES
+    assert max(gaps) < 300_000 / sampling.PLACES
     assert numbers[0] < 300
     for number, line in pairs[:100]:
         if line != "only":
@@ -80,8 +80,8 @@ def test_lines_of_files_from_all_over(tmp_path):
 @pytest.mark.parametrize("files", [1, 8])
 def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
-    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 8 * 2000)
-    monkeypatch.setattr(module, "BYTES_MAX", module.PLACES * 8 * 200)
+    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 8 * 2000)
+    monkeypatch.setattr(sampling, "BYTES_MAX", sampling.PLACES * 8 * 200)
     each = 400_000 // files
     for file in range(files):
         numbers = range(file * each, (file + 1) * each)
@@ -89,22 +89,22 @@ def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     _, pairs = picked(sorted(tmp_path.iterdir()))
     numbers = sorted(int(line) for _, line in pairs)
     assert max(after - before for before, after in itertools.pairwise([*numbers, 400_000])) <= 2000
-    assert len(numbers) <= module.RECORDS_MAX
+    assert len(numbers) <= sampling.RECORDS_MAX
 
 
 def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 40_000)
+    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 40_000)
     (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
     _, pairs = picked(tmp_path / "a.txt")
-    assert module.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * module.BYTES_MAX
+    assert sampling.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * sampling.BYTES_MAX
 
 
 def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "PARTITION_INPUT_BYTES", 100_000)
-    for number in range(2 * module.PLACES):
+    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 100_000)
+    for number in range(2 * sampling.PLACES):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
     _, pairs = picked(WholeFiles(str(tmp_path / "*.txt")))
-    assert len(pairs) == module.PLACES
+    assert len(pairs) == sampling.PLACES
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.page import failure_of, time_left
+from map_reduce.client.dashboard.views import failure_of, time_left
 from map_reduce.errors import MapError
 from map_reduce.execution.failures import Stopped
 from map_reduce.messages import AttemptId, Failure, PaceMark, Progress

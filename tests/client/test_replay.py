@@ -12,7 +12,7 @@ from types import TracebackType
 import pytest
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.history import past_jobs, scripts_memory
+from map_reduce.client.history.records import past_jobs, scripts_memory
 from map_reduce.errors import ConfigError, JobError, MapError, ReduceError
 
 WAIT_S = 60.0

@@ -10,10 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client import samples as sample_module
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import RingInput, read_inputs
-from map_reduce.client.samples import picking, sample_of
+from map_reduce.client.inputs import file_splits, sampling
+from map_reduce.client.inputs.kinds import RingInput, read_inputs
+from map_reduce.client.inputs.sampling import picking, sample_of
 from map_reduce.errors import InputTypeError
 from map_reduce.job import Files
 from map_reduce.messages import InlineItems
@@ -34,8 +33,8 @@ def test_items(count, share):
     taken = taken_items(sample)
     assert all(item == 3 * index for index, item in taken)
     assert len(set(taken)) == len(taken), "none twice"
-    assert len(taken) >= min(count, sample_module.PIECE_ITEMS_MIN)
-    assert len(taken) <= max(8 * sample_module.PIECE_ITEMS_MIN, share * count)
+    assert len(taken) >= min(count, sampling.PIECE_ITEMS_MIN)
+    assert len(taken) <= max(8 * sampling.PIECE_ITEMS_MIN, share * count)
     assert len(taken) * sample.scale == pytest.approx(count)
     if count >= 2000:
         assert max(index for index, _ in taken) >= count * 7 // 8
@@ -65,8 +64,8 @@ def test_an_iterator_is_left_alone():
 )
 def test_files(lines, ending, encoding, piece_bytes):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(text_module, "SPLIT_BYTES_MIN", 50)
-        patch.setattr(sample_module, "PIECE_BYTES_MIN", piece_bytes)
+        patch.setattr(file_splits, "SPLIT_BYTES_MIN", 50)
+        patch.setattr(sampling, "PIECE_BYTES_MIN", piece_bytes)
         path = Path(folder, f"a{ending}")
         path.write_bytes(PACK[ending]("".join(f"{line}\n" for line in lines).encode(encoding)))
         sample = sample_of(read_inputs(Files(str(path), encoding=encoding)), 0.01, 1, PER_CHUNK)

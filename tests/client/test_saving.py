@@ -17,9 +17,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client import commands
-from map_reduce.client.commands import largest
-from map_reduce.client.saving import file_name, place_of, save, warn_of_name
+from map_reduce.cli import output
+from map_reduce.cli.output import largest
+from map_reduce.client.results.destinations import place_of, warn_of_name
+from map_reduce.client.results.save import file_name, save
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.writers.text import FORMATS, check_format, zstd
 
@@ -117,7 +118,7 @@ def test_the_largest_results(values, many):
 
     expected = sorted(results, key=order)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commands, "RESULTS_AT_A_TIME", 3)
+        patch.setattr(output, "RESULTS_AT_A_TIME", 3)
         assert repr(largest(results, many)) == repr(expected[:many])
 
 
@@ -174,8 +175,8 @@ def test_an_interrupted_save_leaves_nothing(tmp_path):
 
 KILLED = """
 import sys
-from map_reduce.client.saving import place_of
-from map_reduce.client.saving import save
+from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.save import save
 
 def parts():
     yield [[("a", 1)]]

@@ -14,7 +14,8 @@ import msgspec
 import pytest
 from message_samples import sample
 
-from map_reduce.client.status import ClusterStatus, _is_there, status_json, status_text
+from map_reduce.cli.status import status_json, status_text
+from map_reduce.client.cluster.status import ClusterStatus, _is_there
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.node import Node
@@ -40,7 +41,7 @@ def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
     changed = msgspec.structs.replace(node, **{field: other(getattr(node, field))})
     for show, left_out in LEFT_OUT.items():
         now, then = (show(ClusterStatus("", (each,), ())) for each in (node, changed))
-        told = f"{show.__name__} in client/status.py does not show {field}; is that wanted?"
+        told = f"{show.__name__} in client/cluster/status.py does not show {field}; is that wanted?"
         assert (now == then) == (field in left_out), told
 
 

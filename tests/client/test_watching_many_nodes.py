@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.client import page
-from map_reduce.client.page import ASKED_MAX, ClusterShown
+from map_reduce.client.dashboard import sources
+from map_reduce.client.dashboard.sources import ASKED_MAX, ClusterShown
 from map_reduce.messages import (
     Cluster,
     FindSuccessor,
@@ -92,7 +92,7 @@ def test_all_views_together_ask_a_hundred_nodes_at_a_time(nodes: ManyNodes, acce
 def test_in_the_end_all_are_known(
     monkeypatch: pytest.MonkeyPatch, nodes: ManyNodes, access: Access
 ) -> None:
-    monkeypatch.setattr(page, "RENEW_S", 0.0)
+    monkeypatch.setattr(sources, "RENEW_S", 0.0)
     shown = ClusterShown(access, "many nodes")
     for _ in range(10):
         ring = shown.answer("ring")

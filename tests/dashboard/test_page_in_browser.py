@@ -16,9 +16,10 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.page import ScriptsShown, large_ring_of
+from map_reduce.client.dashboard.server import PageServer
+from map_reduce.client.dashboard.sources import ScriptsShown
+from map_reduce.client.dashboard.views import large_ring_of
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.dashboard import PageServer
 from map_reduce.job import Options
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.session.local_cluster import LocalCluster

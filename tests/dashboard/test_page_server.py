@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from map_reduce.dashboard import (
+from map_reduce.client.dashboard.server import (
     FRESH_S,
     KEPT_MAX,
     SESSION_HEADER,

@@ -29,9 +29,9 @@ from store_servers import (
     web_server,
 )
 
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import FileInput, read_input
-from map_reduce.client.text import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs.kinds import FileInput, read_input
 from map_reduce.errors import (
     ConfigError,
     InputChangedError,
@@ -92,7 +92,7 @@ def nobody() -> Iterator[str]:
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
-    monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 100)
     monkeypatch.setattr(remote, "RANGE_BYTES_MAX", 1500)
 
@@ -140,7 +140,7 @@ def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3
 def test_packed_files(
     web: WebServer, monkeypatch: pytest.MonkeyPatch, pack: Any, parts: int
 ) -> None:
-    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 5000)
     web.files["a.log"] = pack(os.urandom(20_000).hex().encode() + b"\n" + TEXT)
     splits = splits_of(web.address("a.log"))
     assert len(splits) == parts

@@ -12,11 +12,12 @@ pytest.importorskip("gcp_storage_emulator", reason="of the extra gs-test")
 from loopback_only import loopback_only
 from store_servers import nothing_kept
 
-from map_reduce.client import saving
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import read_input
-from map_reduce.client.saving import place_of, save
-from map_reduce.client.text import file_plan
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.results import destinations
+from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
@@ -52,7 +53,7 @@ def test_files_are_found_cut_and_read(
 ) -> None:
     import fsspec
 
-    monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)
@@ -76,7 +77,7 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
 
     def parts() -> Iterator[Any]:
         yield [[("a", 1)]]
-        yield [[("b", "x" * saving.PIECE_BYTES)]]
+        yield [[("b", "x" * destinations.PIECE_BYTES)]]
         assert files.find("books") == []
 
     files = fsspec.filesystem(
@@ -85,6 +86,6 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
     saved = save(parts(), place_of("gs://books/out", storage_options), "text")
     assert saved == ["gs://books/out/part-00000.txt", "gs://books/out/part-00001.txt"]
     assert files.cat_file("books/out/part-00000.txt") == b"a\t1\n"
-    assert files.size("books/out/part-00001.txt") == saving.PIECE_BYTES + 3
+    assert files.size("books/out/part-00001.txt") == destinations.PIECE_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         place_of("gs://books/out", storage_options).check()

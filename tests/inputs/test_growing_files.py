@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from test_text_as_it_is import records_of, shrink
 
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import read_input
-from map_reduce.client.text import FilePlan, file_blocks, file_plan
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
+from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError
 from map_reduce.job import Files
 from map_reduce.server.node import sees
@@ -103,7 +103,7 @@ def test_a_line_that_is_being_written_is_read_whole(
 ) -> None:
     """Most programs write a few kilobytes at a time, and so end in the middle of a line."""
     log.write_text("GET /page 200\nGET /pa")
-    real = text_module.os.fstat
+    real = file_splits.os.fstat
     looks = []
 
     def growing(file: int) -> os.stat_result:
@@ -114,7 +114,7 @@ def test_a_line_that_is_being_written_is_read_whole(
                 more.write("ge 200\nGET /pag")
         return status
 
-    monkeypatch.setattr(text_module.os, "fstat", growing)
+    monkeypatch.setattr(file_splits.os, "fstat", growing)
     plan = plan_of(log)
     monkeypatch.undo()
     assert lines_of(plan) == ["GET /page 200"] * 2

@@ -20,11 +20,12 @@ from store_servers import nothing_kept
 from test_text_as_it_is import records_of
 
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
-from map_reduce.cli import main
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import read_input
-from map_reduce.client.saving import place_of, save
-from map_reduce.client.text import file_plan
+from map_reduce.cli.entry_point import main
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.readers.storage import hdfs, remote
 
@@ -143,7 +144,7 @@ def test_a_path_that_cannot_be_read_is_named(
 def test_a_node_that_ends_while_its_file_is_read(
     root: str, server: Hadoop, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", len(WORDS) // 4)
+    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", len(WORDS) // 4)
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()

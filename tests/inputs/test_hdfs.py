@@ -19,9 +19,9 @@ from loopback_only import loopback_only, refusing
 from store_servers import HdfsServer, nothing_kept, web_server
 from test_text_as_it_is import records_of
 
-from map_reduce.client import text as text_module
-from map_reduce.client.inputs import read_input
-from map_reduce.client.text import file_plan
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.job import Csv
 from map_reduce.messages import Split
@@ -41,7 +41,7 @@ def module_hdfs() -> Iterator[HdfsServer]:
 @pytest.fixture
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
-    monkeypatch.setattr(text_module, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
     monkeypatch.setattr(remote, "PAUSES_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._QUICK, "dfs.client.failover.sleep.base.millis", "1")

@@ -18,9 +18,9 @@ import lz4.frame
 import pytest
 from test_text_as_it_is import records
 
-from map_reduce.client import text as cutting
-from map_reduce.client.inputs import read_input
-from map_reduce.client.text import file_blocks, file_plan
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import Unread, batches_of, name_of
 from map_reduce.messages import TextFormat
@@ -224,7 +224,7 @@ TEXT = "\n".join(LINES).encode()
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
-    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 2000)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 2000)
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
 
 

@@ -15,7 +15,7 @@ from memory_ring import MemoryRing
 
 from map_reduce.client import submission as acceptance
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs import read_inputs
+from map_reduce.client.inputs.kinds import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job

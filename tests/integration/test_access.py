@@ -17,10 +17,10 @@ import pytest
 from certificate_folders import AUTHORITY, FOREIGN_AUTHORITY, make_folder
 from message_samples import sample
 
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
+from map_reduce.client.cluster.status import cluster_status, open_cluster, stop_cluster
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.status import cluster_status, open_cluster, stop_cluster
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, Unreachable
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob

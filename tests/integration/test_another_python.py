@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce._version import PYTHON
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 

@@ -13,18 +13,12 @@ import pytest
 from input_samples import SAMPLES, Sample
 from names_of_records import names, names_but_one, places
 
-from map_reduce import (
-    Csv,
-    Files,
-    Options,
-    ServerInterface,
-    cli,
-    origin,
-    reducers,
-)
-from map_reduce.client import server_interface, text
-from map_reduce.client.inputs import FileInput, files_of, read_input
-from map_reduce.client.samples import picked_lines
+from map_reduce import Csv, Files, Options, ServerInterface, origin, reducers
+from map_reduce.cli import entry_point
+from map_reduce.client import server_interface
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.kinds import FileInput, files_of, read_input
+from map_reduce.client.inputs.sampling import picked_lines
 from map_reduce.errors import ConfigError
 from map_reduce.execution.batches import batches_of
 from map_reduce.messages import BlockRef, BlockText, Split
@@ -90,8 +84,8 @@ def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]
 
 def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
     """As nodes get them that do not see the files."""
-    for number, block in enumerate(text.file_blocks(files, 1)):
-        assert isinstance(block, text.TextBlock)
+    for number, block in enumerate(file_splits.file_blocks(files, 1)):
+        assert isinstance(block, file_splits.TextBlock)
         path = folder / f"block{number}"
         path.write_bytes(block.data)
         ref = BlockRef(path.name, len(block.data), b"")
@@ -104,11 +98,11 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
     path.write_bytes(sample.of(MANY))
     source = read_input(sample.files(path))
     assert isinstance(source, FileInput)
-    expected = records((split, None) for split in text.file_plan(source, 1).splits)
+    expected = records((split, None) for split in file_splits.file_plan(source, 1).splits)
     assert all(name in str(expected) for name in MANY)
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        monkeypatch.setattr(text, name, path.stat().st_size // 3)
-    splits = text.file_plan(source, 1).splits
+        monkeypatch.setattr(file_splits, name, path.stat().st_size // 3)
+    splits = file_splits.file_plan(source, 1).splits
     assert len(splits) == (3 if sample.is_cut else 1)
     assert records((split, None) for split in splits) == expected
     assert records(sent(source, tmp_path)) == expected
@@ -131,7 +125,7 @@ def test_on_the_command_line(
     monkeypatch.setattr(server_interface, "ServerInterface", lambda *_, **__: nullcontext(server))
     functions = ("--map", "jobs.py:names", "--reduce", "sum", "--json", "--sort")
     how = ("--input-format", sample.input_format, *sample.flags)
-    assert cli.main(["run", "a", "b", *how, *functions]) == 0
+    assert entry_point.main(["run", "a", "b", *how, *functions]) == 0
     found = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert found == [["ann", 2], ["bad", 2], ["bob", 2]]
 

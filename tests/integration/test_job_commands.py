@@ -16,9 +16,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.cli import main
-from map_reduce.client import health
-from map_reduce.client.handle import JobHandle, JobSource
+from map_reduce.cli import doctor, health
+from map_reduce.cli.entry_point import main
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
 from map_reduce.messages import CancelJob, ReleaseJob
@@ -232,7 +233,7 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
 @pytest.mark.parametrize("compiled", [None, object()])
 def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
     monkeypatch.setattr(health, "kernel", SimpleNamespace(compiled=compiled))
-    told = [line for line in health._machine(None) if "without the compiled part" in line.text]
+    told = [line for line in doctor._machine(None) if "without the compiled part" in line.text]
     assert [line.status for line in told] == ([0] if compiled is None else [])
 
 

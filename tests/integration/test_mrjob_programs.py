@@ -13,7 +13,7 @@ from pathlib import Path
 import mrjob_programs as programs
 import pytest
 
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError, InputMissingError, MapError, OutputError
 from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.mrjob.step import StepFailedException

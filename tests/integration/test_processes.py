@@ -14,8 +14,9 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
+from map_reduce.cli.status import status_text
+from map_reduce.client.cluster.status import cluster_status
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.status import cluster_status, status_text
 from map_reduce.errors import ConfigError, MapError
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.discovery import credentials
@@ -85,7 +86,7 @@ def test_files_that_a_node_cannot_see_travel_through_the_ring(ring, tmp_path, mo
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"line {number}\n" for number in range(5000)))
     # As if the nodes saw another file of that name.
-    monkeypatch.setattr("map_reduce.client.cutting.Cutter._sees", lambda *_: False)
+    monkeypatch.setattr("map_reduce.client.inputs.splitter.Cutter._sees", lambda *_: False)
 
     def check(number, line):
         return [("right" if line == f"line {number}" else "wrong", 1)]

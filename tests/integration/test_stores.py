@@ -14,7 +14,7 @@ from loopback_only import loopback_only
 from store_servers import KEY, SECRET, S3Server, WebServer, nothing_kept, s3_server, web_server
 
 from map_reduce import Files, Options, ServerInterface, reducers
-from map_reduce.cli import main
+from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
 from map_reduce.job import Csv
 from map_reduce.mrjob import MRJob

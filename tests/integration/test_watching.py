@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.page import ClusterShown
+from map_reduce.client.dashboard.sources import ClusterShown
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError, UserCodeError
 

@@ -10,7 +10,7 @@ import pytest
 
 import map_reduce
 from map_reduce import Job, reducers
-from map_reduce.client.commands import load_function
+from map_reduce.cli.functions import load_function
 from map_reduce.errors import FunctionError
 from map_reduce.pickling import dumps
 

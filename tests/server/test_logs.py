@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from map_reduce.cli import JsonFormatter, set_up_logging
+from map_reduce.cli.logs import JsonFormatter, set_up_logging
 from map_reduce.errors import ConfigError
 
 

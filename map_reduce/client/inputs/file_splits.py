@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.cutting import last_shares
-from map_reduce.client.inputs import FileInput
+from map_reduce.client.inputs.item_splits import last_shares
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputChangedError, InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.readers.kinds import begin, kind_of

@@ -15,9 +15,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from map_reduce.client import text as text_files
-from map_reduce.client.inputs import FileInput, stat_file, warn
-from map_reduce.client.text import TextBlock
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import TextBlock
+from map_reduce.client.inputs.kinds import FileInput, stat_file, warn
 from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
 from map_reduce.readers import lines
@@ -71,7 +71,7 @@ def _odd_row(path: str, files: FileInput) -> str:
     status = stat_file(path)
     size = status.st_size
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
-    block = next(text_files.blocks_of(whole, LOOK_BYTES), None)
+    block = next(file_splits.blocks_of(whole, LOOK_BYTES), None)
     if block is None:
         return ""
     numbered = [(number, row) for number, row, *_ in block.records(LOOK_BYTES)]
@@ -167,7 +167,7 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     with local.open_file(whole.path) as file:
         data = file.read_at(start, LOOK_BYTES + 4)
     cut = lines.line_ends(block.format).first(data)
-    rows = text_files.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
+    rows = file_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
         len(data)
     )
     return _cells(rows[-1][1]) if rows else []

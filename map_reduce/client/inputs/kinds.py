@@ -49,7 +49,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-import map_reduce
 from map_reduce.errors import (
     ConfigError,
     InputEncodingError,
@@ -73,6 +72,7 @@ from map_reduce.messages import (
     size_bytes_of,
 )
 from map_reduce.readers.frames import FrameRows, is_frame, unfinished
+from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.lazy import Late
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 
@@ -95,8 +95,6 @@ else:  # only for files
 
 # ------------------------------------------------------------------ files by their names
 
-
-_PACKAGE = os.path.join(os.path.dirname(map_reduce.__file__), "")
 
 WARNINGS_MAX = 3
 """The number of warnings about the files of one address."""
@@ -215,7 +213,7 @@ def _warn_of_links(pattern: str, links: list[str]) -> None:
 def warn(text: str) -> None:
     """Warn at the line of the user's code that called the library."""
     depth, frame = 1, sys._getframe()
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
         depth, frame = depth + 1, frame.f_back
     warnings.warn(text, stacklevel=depth)
 

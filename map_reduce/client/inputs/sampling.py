@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.cutting import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
-from map_reduce.client.inputs import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputError, InputTypeError
 from map_reduce.jobs.scheduling.ledger import PARTITION_INPUT_BYTES
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
@@ -30,11 +30,11 @@ from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
-    from map_reduce.client import text as text_files
-    from map_reduce.client.text import TextBlock
+    from map_reduce.client.inputs import file_splits
+    from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.readers import kinds, lines
 else:  # only for files
-    text_files = Late("map_reduce.client.text")
+    file_splits = Late("map_reduce.client.inputs.file_splits")
     lines = Late("map_reduce.readers.lines")
     kinds = Late("map_reduce.readers.kinds")
 
@@ -120,7 +120,7 @@ def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
         raise InputTypeError(
             f"a sample from the pipe {source.pipes[0]} would be missing in the job; pass files"
         )
-    plan = text_files.file_plan(source, slots)
+    plan = file_splits.file_plan(source, slots)
     texts = list(plan.texts())
     wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
     size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
@@ -150,7 +150,7 @@ def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
 def _beginning(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     """Return whole lines from the beginning of a split, and their size in the file; None if there
     are none."""
-    blocks = text_files.blocks_of(split, size)
+    blocks = file_splits.blocks_of(split, size)
     block = next(blocks, None)
     if block is None:
         return None
@@ -325,7 +325,7 @@ def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
     splits: list[Split] = []
     records: list[Picked] = []
     for piece in sample.pieces:
-        if isinstance(piece, text_files.TextBlock):
+        if isinstance(piece, file_splits.TextBlock):
             records += piece.records(BYTES_MAX // PLACES)
         else:
             splits.append(piece)
@@ -337,7 +337,7 @@ def picked_lines(files: FileInput) -> tuple[InlineItems]:
     records: list[Picked] = []
     places, length = _places_in(files), BYTES_MAX // PLACES
     with contextlib.suppress(InputError, OSError):
-        for block in text_files.lines_from_all_over(files, places, length):
+        for block in file_splits.lines_from_all_over(files, places, length):
             records += block.records(length)[:: places // PLACES]
     return _packed(_thinned(records))
 

@@ -13,14 +13,8 @@ from __future__ import annotations
 
 import math
 import os
-import pickle
-import sys
-import tempfile
-import threading
 import time
-import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
@@ -28,34 +22,24 @@ from typing import Any, Protocol
 
 import msgspec
 
+from map_reduce.client.cluster.jobs import JobInfo, jobs_of, printable, whole_id
+from map_reduce.client.cluster.poller import JobSource, error_of
+from map_reduce.client.cluster.status import open_cluster, phase_text
 from map_reduce.client.explain import Explanation, JobReport, measured, time_text
-from map_reduce.client.handle import JobSource, Skipped, error_of
-from map_reduce.client.progress import PLACES_MAX, JobProgress, Unrepeated, task_of
-from map_reduce.client.status import (
-    JobInfo,
-    jobs_of,
-    open_cluster,
-    phase_text,
-    printable,
-    whole_id,
-)
+from map_reduce.client.history.replay import FailedCall, calls_of
+from map_reduce.client.progress import JobProgress
 from map_reduce.errors import (
     ClusterError,
-    ConfigError,
-    FunctionError,
-    JobError,
     JobLostError,
     MapReduceError,
     NoNodeError,
     ProtocolError,
 )
-from map_reduce.job import Job
 from map_reduce.jobs.history import History, past_job_of, redacted
 from map_reduce.messages import (
     ENDED,
     Failure,
     Figures,
-    GetOutput,
     GetPastJobs,
     JobStatus,
     ListPastJobs,
@@ -64,150 +48,13 @@ from map_reduce.messages import (
     PastJobLines,
     PastJobs,
     Tally,
-    TaskOutput,
-    WrittenLine,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.pickling import HERE
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
-from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.items import unpickle
 from map_reduce.tuples import NamedTuple
-from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder, state_folder
-from map_reduce.util.fs import make_private
-from map_reduce.util.redaction import mask_arguments, redact_links
-
-JOBS_MAX = 50
-"""Jobs whose functions are kept."""
-
-_CALLERS = ("map_reduce", "map_reduce.client")
-
-BYTES_MAX = 16 << 20
-"""Largest size of one job's functions."""
-
-
-class FailedCall(NamedTuple):
-    """The arguments with which a user's function has failed."""
-
-    where: str
-    pickled: bytes
-
-
-def calls_of(failure: Failure | None, tally: Tally) -> list[FailedCall]:
-    """Return the call that ended the job, then those of skipped records and keys."""
-    ended = [] if failure is None else [FailedCall("the failure", failure.call)]
-    skipped = [FailedCall(f"{bad.where}: {bad.record}", bad.call) for bad in tally.skipped]
-    return [call for call in ended + skipped if call.pickled]
-
-
-def chosen(calls: list[FailedCall], number: int) -> FailedCall:
-    """Return the call with this number, from 1. Raises JobError if there is none at all, and
-    ConfigError if there are fewer."""
-    if not calls:
-        raise JobError(
-            "there is nothing to replay: no record of this job failed in map or reduce, or the "
-            "record was longer than 16 KiB (1 KiB if it was left out), or contained a secret"
-        )
-    if not 1 <= number <= len(calls):
-        raise ConfigError(f"there is no failed record {number}; there are {len(calls)}")
-    return calls[number - 1]
-
-
-def again(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
-    """Call the function again with the same arguments, and return its result.
-
-    Args:
-        pdb: if the function raises, open the debugger at that line, and then return None.
-
-    Raises:
-        Exception: what the function raises.
-    """
-    phase, arguments = unpickle(call.pickled)
-    function = map if phase == "map" else reduce
-    try:
-        result = function(*arguments)
-        return list(result) if isinstance(result, Iterator) else result
-    except Exception as error:
-        if not pdb:
-            raise
-        import pdb as debugger  # noqa: T100  the user asks for it
-
-        print_error(error)
-        debugger.post_mortem(error.__traceback__)
-        return None
-
-
-def print_error(error: Exception) -> None:
-    """Print an exception of the user's function, with the calls inside that function only."""
-    calls = error.__traceback__
-    while calls is not None and calls.tb_frame.f_globals.get("__package__") in _CALLERS:
-        calls = calls.tb_next
-    traceback.print_exception(error.with_traceback(calls or error.__traceback__))
-
-
-# ------------------------------------------------------------------ the functions of a job
-
-
-def _folder() -> Path:
-    return state_folder() / "replay"
-
-
-def keep_functions(job_id: str, job: Job) -> None:
-    """Store the functions for another program of this user, without the secrets of ``sys.argv``.
-
-    Raises:
-        OSError: the state folder cannot be written to.
-        FunctionError: the functions do not pickle any more.
-    """
-    data = mask_arguments(pickle_functions(job), [str(word) for word in sys.argv])
-    if len(data) > BYTES_MAX:
-        return
-    folder = _folder()
-    make_private(folder)
-    with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
-        file.write(data)
-    os.replace(file.name, folder / job_id)
-    kept = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
-    for path in kept[:-JOBS_MAX]:
-        path.unlink(missing_ok=True)
-
-
-def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
-    """Return the map and reduce functions of a job.
-
-    Args:
-        alone: this process does nothing else. So it can behave like a worker process of the job,
-            with the modules and settings that the job needs.
-
-    Raises:
-        JobError: the functions are not stored on this machine.
-        FunctionError: the functions cannot be loaded here.
-    """
-    try:
-        data = (_folder() / job_id).read_bytes()
-    except OSError:
-        raise JobError(
-            f"the functions of job {job_id} are not on this machine. Replay the job on the "
-            "machine that started it, or call job.replay() in the program that started it"
-        ) from None
-    if alone:
-        HERE.be_a_worker()
-    try:
-        map, reduce, *_ = pickle.loads(data)
-    except Exception as error:  # a user's module can raise anything on import
-        raise FunctionError(
-            f"the functions of job {job_id} cannot be unpickled here: {error}"
-        ) from error
-    return map, reduce
-
-
-def keep_quietly(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
-    """Store the functions if there is a call to repeat; a full disk is no reason to fail."""
-    if job is not None and calls:
-        with suppress(OSError, FunctionError):
-            keep_functions(job_id, job)
-
+from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder
+from map_reduce.util.redaction import redact_links
 
 # ------------------------------------------------------------------ running and ended jobs
 
@@ -223,6 +70,7 @@ CANDIDATES_MAX = 1000
 
 LEFT_OUT_SHOWN_MAX = 10
 ID_SHOWN = 12
+
 
 # ----------------------------------------------------------------------
 # The source of the list: a cluster, or the files of jobs that ran inside scripts.
@@ -492,7 +340,7 @@ class JobRecord:
 
     @property
     def failed_calls(self) -> list[FailedCall]:
-        """Calls that can be made :func:`once more <map_reduce.client.history.again>`."""
+        """Calls that can be made :func:`once more <map_reduce.client.history.replay.again>`."""
         return calls_of(self._failure, self._tally)
 
     def explain(self) -> Explanation:
@@ -649,155 +497,12 @@ def report_of(job: PastJob, replicas: int) -> JobReport:
     return JobReport.of(job, replicas=replicas, time_s=_time_s(job))
 
 
-# ------------------------------------------------------------------ the lines of tasks
+class Skipped(NamedTuple):
+    """A record or key that was left out."""
 
-
-FOLLOW_S = 0.5
-"""Pause between two requests for a running job's new lines."""
-
-
-class LogLine(NamedTuple):
-    """A line that a task of a job has printed, logged or warned with."""
-
-    task: str
-    """``map 3``, ``reduce 0``; ``task 0`` if the job has a single task; ``import`` if the line was
-    written while the functions were loaded."""
-    attempt: int
-    """The attempt's number at this task, from 1."""
-    node: str
-    time_s: float
-    """Since 1970, by the clock of that node."""
-    text: str
-
-    def __str__(self) -> str:
-        return f"[{self.task}] {self.text}"
-
-
-class JobLog:
-    """Reads the lines of a job's tasks from the nodes that ran them.
-
-    Attributes:
-        silent: nodes that did not answer last time; their lines are missing.
-    """
-
-    def __init__(self, access: Access, job_id: str) -> None:
-        self.silent: list[str] = []
-        self._access = access
-        self._job_id = job_id
-        self._upto: dict[Address, int] = {}
-        self._asked_s: dict[Address, float] = {}
-        self._unrepeated = Unrepeated()
-
-    def new(self, asked_max: int | None = None) -> list[LogLine]:
-        """Return the lines since the last call, by time.
-
-        Args:
-            asked_max: ask at most so many nodes, those with the oldest answers first.
-
-        Raises:
-            ClusterError: no node answers.
-        """
-        found: list[tuple[float, Address, WrittenLine]] = []
-        problems: list[str] = []
-        self.silent = []
-        if asked_max is None:
-            members = self._access.members()  # also those that joined a moment ago
-        else:
-            members = self._access.members_lately()
-            by_age = sorted(members, key=lambda one: self._asked_s.get(one.address, 0.0))
-            members = tuple(by_age[:asked_max])
-        for member in members:
-            self._asked_s[member.address] = time.monotonic()
-            try:
-                for line in self._lines_of(member.address):
-                    found.append((line.at_s, member.address, line))
-            except ProtocolError:
-                continue  # a node of a version that keeps no lines
-            except ClusterError as error:
-                self.silent.append(str(member.address))
-                problems.append(str(error))
-        if len(problems) == len(members):
-            raise ClusterError(f"no node could show what the job printed: {'; '.join(problems)}")
-        found.sort(key=lambda one: one[0])
-        return [
-            LogLine(task_of(line), line.number + 1, str(address), at_s, line.text)
-            for at_s, address, line in found
-            if self._unrepeated.of(self._job_id, [line])
-        ]
-
-    def follow(self) -> Iterator[list[LogLine]]:
-        """Yield new lines until the job has ended. Raises as :meth:`new`."""
-        source = JobSource(self._access, self._job_id, None)
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-        ended = False
-        while not ended:
-            asked_s = time.monotonic()
-            try:
-                ended = source.status(hold_s=FOLLOW_S).progress.phase in ENDED
-            except JobLostError:  # the job was released
-                ended = True
-            yield self.new()
-            if not ended:
-                pause.wait(FOLLOW_S - (time.monotonic() - asked_s))
-
-    def _lines_of(self, address: Address) -> Iterator[WrittenLine]:
-        more = True
-        while more:
-            upto = self._upto.get(address, 0)
-            told = self._access.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
-            if told.cut and told.lines:
-                yield _cut(told.lines[0], told.cut)
-            yield from told.lines
-            self._upto[address], more = told.upto, told.more
-
-
-def _cut(before: WrittenLine, count: int) -> WrittenLine:
-    text = f"… {count:,} lines of this node were left out here …"
-    return WrittenLine("cut", 0, 0, 0, PLACES_MAX, before.at_s, text, False)
-
-
-def print_logs(
-    address: str | None, certs: str | Path | None, beginning: str, *, follow: bool
-) -> None:
-    """Print the lines of a job's tasks, for ``map-reduce logs``.
-
-    For a job that ran inside a script, print the last lines of the task that failed.
-
-    Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids begin so.
-    """
-    try:
-        _print_of_cluster(address, certs, beginning, follow=follow)
-    except (NoNodeError, JobLostError):
-        if not is_free(address) or not _print_of_script(beginning):
-            raise
-
-
-def _print_of_cluster(
-    address: str | None, certs: str | Path | None, beginning: str, *, follow: bool
-) -> None:
-    with open_cluster(address, certs) as access:
-        written = JobLog(access, find_any_job(access, beginning))
-        for lines in written.follow() if follow else [written.new()]:
-            for line in lines:
-                print(printable(str(line).expandtabs()))
-            sys.stdout.flush()
-        if written.silent:
-            nodes = ", ".join(written.silent)
-            print(f"map-reduce: the output of {nodes} is missing: no answer", file=sys.stderr)
-
-
-def _print_of_script(beginning: str) -> bool:
-    """Print the kept lines of a script's job; return whether there is such a job."""
-    try:
-        record = record_of_script(beginning)
-    except JobLostError:
-        return False
-    for line in record.output.splitlines():
-        print(printable(line.expandtabs()))
-    sys.stdout.flush()
-    print(
-        "map-reduce: this job ran inside a script, so its tasks printed on the script's terminal. "
-        "Only the last lines of a failed task are kept",
-        file=sys.stderr,
-    )
-    return True
+    where: str
+    """Such as "line 17 of /data/a.txt", "item 3", "key 'x'"."""
+    record: str
+    """The record's repr, cut to 200 characters; "" for keys, and if it is not known."""
+    error: str
+    """The error, cut to 500 characters."""

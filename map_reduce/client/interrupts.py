@@ -10,20 +10,20 @@ handled. So another thread handles it.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from map_reduce.client.handle import JobHandle, JobSource
-from map_reduce.client.status import jobs_of, printable, short
-from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.client.cluster.jobs import jobs_of, printable, short
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.errors import ClusterError
 from map_reduce.messages import ENDED, CancelJob
 from map_reduce.session.cluster import Access
 
 NAMED_MAX = 5
+
 TOLD = "_told_by_map_reduce"
 """An attribute that marks handled interrupts, because they pass several of our functions."""
 
@@ -53,28 +53,9 @@ def give_up(
     if access.is_embedded:
         undisturbed(partial(_cancel_all, access, otherwise))
     elif running:
-        _say(_still_running(access, running))
+        say(_still_running(access, running))
     elif otherwise:
-        _say(otherwise)
-
-
-def unfinished(jobs: Iterable[JobHandle]) -> list[JobHandle]:
-    """Return the jobs that still run, as far as the cluster tells."""
-    found = []
-    for job in list(jobs):
-        with contextlib.suppress(MapReduceError):
-            if job.is_running and job.state not in ENDED:
-                found.append(job)
-    return found
-
-
-def tell_of_lost(jobs: Iterable[JobHandle]) -> None:
-    """Warn of jobs that have not ended, because their node is about to close."""
-    for job in unfinished(jobs):
-        _say(
-            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
-            "this script ends: wait for it with result(), save() or wait()"
-        )
+        say(otherwise)
 
 
 def undisturbed(action: Callable[[], None]) -> None:
@@ -96,9 +77,9 @@ def _cancel_all(access: Access, otherwise: str) -> None:
         otherwise = f"interrupted; the node in this process has ended with its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
-        _say(f"interrupted; {_named(cancelled)} {verb} cancelled")
+        say(f"interrupted; {_named(cancelled)} {verb} cancelled")
     elif otherwise:
-        _say(otherwise)
+        say(otherwise)
 
 
 def _still_running(access: Access, running: Sequence[NamedJob]) -> str:
@@ -119,6 +100,6 @@ def _named(jobs: Sequence[NamedJob]) -> str:
     return f"job{'s' if len(jobs) > 1 else ''} {', '.join(names)}"
 
 
-def _say(text: str) -> None:
+def say(text: str) -> None:
     if sys.stderr is not None:
         print(f"map-reduce: {text}", file=sys.stderr, flush=True)

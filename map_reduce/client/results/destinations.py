@@ -1,10 +1,4 @@
-"""Save results as files: one for each task that has results, or one for each key.
-
-If a job was started with ``save_as``, its tasks have already written the contents of the files
-(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the copy is a
-hard link, if the file system allows it. :class:`Destination` makes the files appear, and deletes
-them after an error.
-"""
+"""Writes files of results to a folder or an object store, all or none."""
 
 from __future__ import annotations
 
@@ -15,27 +9,20 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
-from map_reduce.client.handle import ResultPairs, fetch_result
-from map_reduce.client.inputs import encoded_options, local_path, warn
+from map_reduce.client.inputs.kinds import encoded_options, local_path, warn
 from map_reduce.errors import InputError, MapReduceError, OutputError
-from map_reduce.messages import OutputPart, Storage
-from map_reduce.messages.identifiers import blake2b
-from map_reduce.pickling import dumps
+from map_reduce.messages import Storage
 from map_reduce.readers.storage.local import broken_address, is_address
-from map_reduce.session.cluster import Access
-from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import Late, Log
 from map_reduce.util.redaction import redact_address
-from map_reduce.writers.text import line_of, packer, split_format
-from map_reduce.writers.values import encoded, unfit
+from map_reduce.writers.text import split_format
 
 if TYPE_CHECKING:
-    import shutil
     import tempfile
     from concurrent import futures
 
@@ -44,6 +31,7 @@ else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
     remote = Late("map_reduce.readers.storage.remote")
     hdfs = Late("map_reduce.readers.storage.hdfs")
+
 
 # ----------------------------------------------------------------------
 # Save results in a folder or in a store such as S3: either all files appear there, or none.
@@ -57,7 +45,6 @@ else:  # most results are saved in a folder
 
 
 log = Log(__name__)
-
 NOTE = ".saving"
 
 
@@ -267,6 +254,7 @@ class InFolder:
 
 AT_ONCE = 8
 PIECE_BYTES = 8 << 20
+
 PIECES_MAX = 9_000
 """Of one upload; S3 allows a few more, and Google Cloud Storage has no such limit."""
 
@@ -431,247 +419,3 @@ class InStore:
         else:
             return
         raise OutputError(f"cannot save results in {self}: {said}")
-
-
-# ------------------------------------------------------------------ results as files
-
-
-_SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
-
-
-def save(
-    parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
-    format: str,
-    by: Callable[[Any], Any] | None = None,
-) -> list[Any]:
-    """Write each part, which comes as some pairs at a time, to its own file.
-
-    ``by``: instead, write one file for each different result of ``by(key)``.
-
-    Raises:
-        OutputError: a key or a value cannot be written in this format; the message names it. Or a
-            file cannot be written.
-        Exception: any exception that ``parts`` or ``by`` raises.
-    """
-    form, packing = split_format(format)
-    encode = _encoder(form)
-    with place:
-        try:
-            written: Iterable[tuple[str, Path]]
-            if by is None:
-                written = _by_part(parts, place, format, encode)
-            else:
-                written = _by_name(parts, place, format, encode, by).items()
-            if form == "parquet":
-                written = _in_parquet([*written])
-            for name, path in written:
-                _pack(path, packing)
-                place.complete(name)
-        except OSError as error:
-            raise _unwritten(place, error) from error
-        return place.publish()
-
-
-def _by_part(
-    parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
-    format: str,
-    encode: Callable[[ResultPairs], bytes],
-) -> Iterator[tuple[str, Path]]:
-    """Yield the names and files. Each file is written when it is asked for."""
-    for number, part in enumerate(parts):
-        name = _name_of_part(number, format)
-        path = place.new(name)
-        with open(path, "wb") as file:
-            for pairs in part:
-                file.write(encode(pairs))
-        yield name, path
-
-
-def _by_name(
-    parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
-    format: str,
-    encode: Callable[[ResultPairs], bytes],
-    by: Callable[[Any], Any],
-) -> dict[str, Path]:
-    """Return the written files. Each is open only while pairs are added to it."""
-    paths: dict[str, Path] = {}
-    for part in parts:
-        for pairs in part:
-            groups: dict[str, ResultPairs] = {}
-            for pair in pairs:
-                groups.setdefault(str(by(pair[0])), []).append(pair)
-            for text, some in groups.items():
-                name = f"{file_name(text)}.{_suffix(format)}"
-                if name not in paths:
-                    paths[name] = place.new(name)
-                with open(paths[name], "ab") as file:
-                    file.write(encode(some))
-    return paths
-
-
-def save_written(
-    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
-) -> list[Any]:
-    """Fetch each part into its own file; the parts are already in this format.
-
-    Raises:
-        OutputError: a file cannot be written.
-        ClusterError: no node that answers has a part.
-        Exception: any exception that ``parts`` raises.
-    """
-    with place:
-        try:
-            written: Iterable[tuple[str, Path]] = _brought(parts, place, format, access)
-            if format == "parquet":  # each task knows only the columns of its own results
-                written = _aligned([*written])
-            for name, _ in written:
-                place.complete(name)
-        except OSError as error:
-            raise _unwritten(place, error) from error
-        return place.publish()
-
-
-def _brought(
-    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
-) -> Iterator[tuple[str, Path]]:
-    """Yield the names and files. Each file is fetched when it is asked for."""
-    for number, part in enumerate(parts):
-        name = _name_of_part(number, format)
-        path = place.new(name)
-        _bring(part, path, access)
-        yield name, path
-
-
-def _bring(part: OutputPart, path: Path, access: Access) -> None:
-    path.write_bytes(part.inline)
-    if part.ref is not None:
-        own = path.stat()
-        fetch_result(part.ref, path, access)
-        found = path.stat()  # it can be a hard link to a file of the node
-        if (found.st_uid, found.st_gid) != (own.st_uid, own.st_gid):
-            _make_own(path)
-        path.chmod(own.st_mode)
-
-
-def _make_own(path: Path) -> None:
-    """Replace the file with a copy that belongs to this process's user, because the node's workers
-    run as another user."""
-    with open(path, "rb") as made:
-        path.unlink()
-        with open(path, "wb") as own:
-            shutil.copyfileobj(made, own)
-
-
-def _unwritten(place: Destination, error: OSError) -> OutputError:
-    return OutputError(f"cannot save results in {place}: {error.strerror or error}")
-
-
-# ---------------------------------------------------------------------- names
-
-
-NAME_BYTES_MAX = 180
-
-_UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
-
-
-def file_name(text: str) -> str:
-    """Turn any text into a file name; different texts get different names.
-
-    Characters that some file systems or shells refuse are written as in addresses: ``%2F``.
-    """
-    if len(text) > NAME_BYTES_MAX // 4 or _UNNAMABLE.search(text) or not text:
-        text = _UNNAMABLE.sub(_escaped, text) or "%"
-        data = text.encode()
-        if len(data) > NAME_BYTES_MAX:
-            digest = blake2b(data, digest_size=8).hexdigest()
-            return f"{data[:NAME_BYTES_MAX].decode(errors='ignore')}%{digest}"
-    return text
-
-
-def _escaped(sign: re.Match[str]) -> str:
-    return "".join(f"%{byte:02X}" for byte in sign[0].encode("utf-8", "surrogatepass"))
-
-
-def _suffix(format: str) -> str:
-    form, packing = split_format(format)
-    return ".".join(filter(None, (_SUFFIXES.get(form, form), packing)))
-
-
-def _name_of_part(number: int, format: str) -> str:
-    return f"part-{number:05}.{_suffix(format)}"
-
-
-# ---------------------------------------------------------------- the contents of files
-
-
-def _pack(path: Path, packing: str) -> None:
-    """Replace the file with a compressed one."""
-    if not packing:
-        return
-    packed = path.with_name(f".{path.name}.packed.unfinished")
-    pack = packer(packing)
-    try:
-        with open(path, "rb") as source, open(packed, "wb") as file:
-            while data := source.read(1 << 20):
-                file.write(pack.compress(data))
-            file.write(pack.flush())
-        packed.replace(path)
-    finally:
-        packed.unlink(missing_ok=True)
-
-
-def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import (
-        table_of,  # few jobs write Parquet
-        write_parquet,  # few jobs write Parquet
-    )
-
-    def tables(path: Path) -> Iterator[Any]:
-        with open(path, "rb") as file:
-            while file.peek(1):
-                pairs = unpickle_next(file)
-                yield table_of([key for key, _ in pairs], [value for _, value in pairs])
-
-    for _, path in written:
-        made = path.with_name(f".{path.name}.parquet.unfinished")
-        try:
-            write_parquet(made, partial(tables, path))
-            made.replace(path)
-        finally:
-            made.unlink(missing_ok=True)
-    return _aligned(written)
-
-
-def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import align
-
-    align([path for _, path in written])
-    return written
-
-
-def _encoder(form: str) -> Callable[[ResultPairs], bytes]:
-    if form in ("pickle", "parquet"):  # Parquet files are made from pickles
-        return _pickled
-    line = line_of(form)
-    return lambda pairs: encoded([line(key, value) for key, value in pairs])
-
-
-def _pickled(pairs: ResultPairs) -> bytes:
-    try:
-        return dumps(pairs)
-    except MemoryError:
-        raise
-    except Exception as error:  # a user's __reduce__ can raise anything
-        key, value = next((pair for pair in pairs if not _pickles(pair)), pairs[0])
-        raise unfit("a pickle", key, value, f"{type(error).__name__}: {error}") from error
-
-
-def _pickles(pair: Any) -> bool:
-    try:
-        dumps(pair)
-    except Exception:  # noqa: BLE001  as above
-        return False
-    return True

@@ -1,50 +1,22 @@
-"""``map-reduce ring``, ``ping`` and ``doctor``: report a ring's problems to people and programs.
-
-Each kind of problem has an exit status. If there are several problems, the lowest counts.
-
-The doctor checks this machine and its cluster, and says what to do. It changes nothing. It runs the
-same checks as a node or client, and prints their messages.
-"""
+"""Reports the health of a ring."""
 
 from __future__ import annotations
 
-import dataclasses
-import difflib
-import json
-import os
-import platform
-import resource
-import tempfile
-import threading
-import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.health import ArcHealth, Health, health
-from map_reduce.blocks.store import DiskRoom
-from map_reduce.client.status import (
-    LITTLE_SAFETY,
-    column_of,
-    latest_of,
-    lines_of,
-    open_cluster,
-    short,
-    tell_as_node,
-)
-from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
+from map_reduce.client.cluster.jobs import latest_of, lines_of, short
+from map_reduce.client.cluster.status import column_of, open_cluster
+from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     ENDED,
-    AcceptNodes,
-    FindSuccessor,
     GetNode,
     NodeStatus,
     Place,
-    Route,
-    identifier_bytes,
     names,
 )
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
@@ -58,18 +30,11 @@ from map_reduce.ring.invariants import (
     principals,
     without_live_successor,
 )
-from map_reduce.server.bootstrap import own_host
-from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
-from map_reduce.server.discovery import credentials, find_cluster
+from map_reduce.server.discovery import find_cluster
 from map_reduce.server.health import ADVICE
 from map_reduce.session.cluster import Access
-from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.peers import perform
-from map_reduce.transport.wire import WARN_DAYS, Role
 from map_reduce.tuples import NamedTuple
-from map_reduce.util import native
-from map_reduce.util.fs import folder_inside, make_private
-from map_reduce.util.machine import memory_bytes
 
 # ----------------------------------------------------------------------
 # Describe a ring from outside: its members, its problems, and its copies.
@@ -240,7 +205,7 @@ def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
     lines += ["", *_copies(report), *_suspicions(report, numbers), *_verdict(report)]
     if report.whole and not findings:
         lines.append("the ring is ideal")
-    return "\n".join([*lines, *_told(findings)])
+    return "\n".join([*lines, *told(findings)])
 
 
 def _line(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
@@ -330,11 +295,6 @@ WAIT = (
     "names"
 )
 
-POLL_S = 1.0
-
-PING_S_MAX = 4.0
-"""After this time, ping does not try again. The health check of the image allows ten seconds."""
-
 
 class Finding(NamedTuple):
     """A problem; ``node`` is its address, or "" if it concerns the whole cluster."""
@@ -361,72 +321,13 @@ class Finding(NamedTuple):
         return ADVICE[self.word]
 
 
-def status_of(findings: Iterable[Finding]) -> int:
-    """Return the exit status: 0 if there is no problem."""
-    return min((STATUSES[finding.word] for finding in findings), default=0)
-
-
-def _told(findings: Sequence[Finding]) -> Iterator[str]:
+def told(findings: Sequence[Finding]) -> Iterator[str]:
     """Yield lines for people: the problems, and once for each word what to do."""
     for _, same in groupby(findings, lambda finding: finding.word):
         *_, last = found = [*same]
         yield from map(str, found)
         if last.advice:
             yield f"  to do: {last.advice}"
-
-
-def _fields(findings: Sequence[Finding]) -> dict[str, Any]:
-    return {
-        "healthy": not findings,
-        "status": status_of(findings),
-        "problems": [
-            {**finding._asdict(), "status": STATUSES[finding.word]} for finding in findings
-        ],
-    }
-
-
-# --------------------------------------------------------------------- a whole ring
-
-
-def ring(
-    address: str | None,
-    certs: Path | None,
-    *,
-    as_json: bool = False,
-    wait_s: float = 0.0,
-    nodes: int | None = None,
-) -> tuple[str, int]:
-    """Return the text to print about a ring, and the exit status.
-
-    Args:
-        wait_s: how long to wait until there is no problem and no repair.
-        nodes: how many nodes there should be; None: as many as the nodes expect.
-
-    Raises:
-        NoNodeError: no node answers.
-        ConfigError: ``wait_s`` or ``nodes`` makes no sense.
-    """
-    if not wait_s >= 0:  # nan, too
-        raise ConfigError(f"--wait is {wait_s:g}; it is a time in seconds, at least 0")
-    if nodes is not None and nodes < 1:
-        raise ConfigError(f"--nodes is {nodes}; a cluster has at least 1 node")
-    until_s = time.monotonic() + wait_s
-    pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-    while True:
-        left_s = until_s - time.monotonic()
-        try:
-            report = ring_report(address, certs)
-        except NoNodeError:
-            if left_s <= 0:
-                raise
-        else:
-            findings = findings_of(report, nodes, complete=wait_s > 0)
-            if not findings or left_s <= 0:
-                break
-        pause.wait(min(POLL_S, max(0.0, left_s)))
-    if as_json:
-        return json.dumps(report_fields(report) | _fields(findings), indent=1), status_of(findings)
-    return report_text(report, findings), status_of(findings)
 
 
 def findings_of(
@@ -475,225 +376,3 @@ def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> 
         and (line.waiting_for or (master and line.job_id in blocked))
         and line.progress.phase not in ENDED
     ]
-
-
-def accept(address: str | None, certs: Path | None) -> str:
-    """Tell all nodes that their present number is enough.
-
-    Raises:
-        NoNodeError: no node answers.
-        Refused: the cluster uses certificates, and this is not a node's.
-    """
-    with open_cluster(address, certs) as access:
-        members = access.members()
-        for member in members:
-            tell_as_node(access, member, AcceptNodes(), "ring --accept")
-    nodes = f"{len(members)} node{'s' if len(members) != 1 else ''}"
-    return f"the cluster now counts as complete with {nodes}"
-
-
-# --------------------------------------------------------------------- one node
-
-
-def ping(
-    address: str | None, certs: Path | None, *, as_json: bool = False, alive: bool = False
-) -> tuple[str, int]:
-    """Ask one node, by default that of this machine's settings; return text and exit status.
-
-    Args:
-        alive: check only that the node answers.
-
-    Raises:
-        NoNodeError: the node does not answer.
-        Unreachable: the node answers, but is in no ring, or cut off from it.
-        ConfigError: no node is named.
-    """
-    if address is None:
-        config = NodeConfig.from_environment()
-        if not config.port:
-            raise ConfigError("name the node with --address, or with MR_HOST and MR_PORT")
-        address = str(Address(own_host(config.host), config.port))
-    try:
-        text, findings = _ask_node(address, certs, alive=alive)
-    except ClusterError as error:
-        if not as_json:
-            raise
-        text, findings = "", [Finding("ring", address, str(error))]
-    if as_json:
-        return json.dumps({"address": address} | _fields(findings), indent=1), status_of(findings)
-    return "\n".join([text, *_told(findings)]), status_of(findings)
-
-
-def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
-    access = open_cluster(address, certs, PING_S_MAX)
-    try:
-        if alive:
-            return f"{address} answers", []
-        node = Address.parse(address)
-        about = access.peers.request(node, GetNode(), NodeStatus)
-        found = [Finding(problem.word, address, problem.text) for problem in about.problems]
-        found = [finding for finding in found if finding.word in STATUSES]
-        found.sort(key=lambda finding: STATUSES[finding.word])
-        if found and found[0].word == "ring":
-            return f"{address} answers", found
-        target = FindSuccessor(identifier_bytes(about.member.identifier))
-        route = access.peers.request(node, target, Route)
-    except ClusterError as error:
-        raise Unreachable(f"{address} answers, but is not in a ring: {error}") from error
-    finally:
-        access.close()
-    if not route.owns:
-        raise Unreachable(f"{address} has not finished joining its ring")
-    others = len(route.members) - 1
-    return f"{address} is in its ring, with {others} successor{'s' if others != 1 else ''}", found
-
-
-# ------------------------------------------------------------------ the doctor
-
-
-EXIT_SETTING = 2
-OPEN_FILES_MIN = 1024
-
-
-class Line(NamedTuple):
-    """The result of one check. With ``status`` 0 all is well, and there is no ``advice``."""
-
-    text: str
-    status: int = 0
-    advice: str = ""
-
-    def __str__(self) -> str:
-        if not self.status:
-            return f"  ok     {self.text}"
-        return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
-
-
-def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
-    """Return the text to print and the exit status: the lowest of all problems, or 0."""
-    machine, cluster = [*_machine(certs)], [*_cluster(address, certs)]
-    said = ["this machine", *map(str, machine), "", "the cluster", *map(str, cluster)]
-    wrong = [line.status for line in (*machine, *cluster) if line.status]
-    said += ["", f"{len(wrong)} to fix" if wrong else "no problems"]
-    return "\n".join(said), min(wrong, default=0)
-
-
-# ------------------------------------------------------------------ this machine
-
-
-def _machine(certs: Path | None) -> Iterator[Line]:
-    yield Line(f"map-reduce {VERSION}, Python {platform.python_version()}")
-    if native.compiled is None:  # it is optional, so this is no problem
-        advice = "install a C compiler and Python's headers, and then map-reduce again"
-        if os.environ.get("MAP_REDUCE_COMPILED") == "0":
-            advice = "unset MAP_REDUCE_COMPILED"
-        yield Line(f"jobs run without the compiled part; for up to three times the speed, {advice}")
-    try:
-        config = NodeConfig.from_environment()
-    except ConfigError as error:
-        yield Line(
-            str(error), EXIT_SETTING, "correct the variable; docs/settings.md lists all settings"
-        )
-        return
-    yield from _misspelt(os.environ)
-    memory_mb = memory_bytes() >> 20
-    workers = f"{config.slots} workers share {memory_mb:,} MiB of memory"
-    advice = crowding(config.slots)
-    yield Line(workers, 1 if advice else 0, advice)
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if hard != resource.RLIM_INFINITY and hard < OPEN_FILES_MIN:
-        advice = "raise the limit (ulimit -n, LimitNOFILE= of systemd)"
-        yield Line(f"a process may open {hard} files only", 1, advice)
-    yield from _disks(config)
-    yield from _proof(config, certs)
-
-
-def _misspelt(environ: Mapping[str, str]) -> Iterator[Line]:
-    """Find variables that a node ignores, and that look like settings."""
-    fields = (*dataclasses.fields(ClusterConfig), *dataclasses.fields(NodeConfig))
-    settings = [field.metadata["variable"] for field in fields]
-    for name in environ:
-        if name.startswith(ENVIRONMENT_PREFIX) and name not in settings:
-            for meant in difflib.get_close_matches(name, settings, 1, 0.85):
-                yield Line(f"{name} is no setting", EXIT_SETTING, f"name it {meant}")
-
-
-def _disks(config: NodeConfig) -> Iterator[Line]:
-    folders = {"temporary": Path(tempfile.gettempdir())}
-    if config.data_folder is not None and config.data_folder.exists():
-        folders["data"] = config.data_folder
-        try:
-            make_private(folder_inside(config.data_folder))
-        except ConfigError as error:
-            yield Line(str(error), EXIT_SETTING)
-    for kind, folder in folders.items():
-        if not os.access(folder, os.W_OK | os.X_OK):
-            advice = "choose another folder with TMPDIR or MR_DATA_FOLDER"
-            yield Line(f"the {kind} folder {folder} cannot be written to", 1, advice)
-        elif shortage := DiskRoom([folder], config.disk_keep_mb).shortage():
-            yield Line(shortage, STATUSES["disk"], "free some space in it")
-        else:
-            yield Line(f"the {kind} folder {folder} has room")
-
-
-def _proof(config: NodeConfig, certs: Path | None) -> Iterator[Line]:
-    """Check the token or certificates, and whether a node could listen with them on its address."""
-    try:
-        proof = credentials(certs)
-        is_client = isinstance(proof, Certificates) and proof.loaded.own.role is Role.CLIENT
-        if not is_client:
-            proof.check_listening(Address(own_host(config.host), config.port))
-    except ConfigError as error:
-        yield Line(str(error), EXIT_SETTING)
-        return
-    yield _dates(proof)
-
-
-def _dates(proof: Credentials) -> Line:
-    if not isinstance(proof, Certificates):
-        return Line("this user's token can be used on loopback")
-    days = (proof.loaded.ends_at_s - time.time()) / 86400
-    text = f"the certificates in {proof.folder} are of {proof.loaded.own}, for {days:.0f} days"
-    if days < WARN_DAYS:
-        return Line(text, STATUSES["certificates"], ADVICE["certificates"])
-    return Line(text)
-
-
-# ------------------------------------------------------------------ the cluster
-
-
-def _cluster(address: str | None, certs: Path | None) -> Iterator[Line]:
-    try:
-        found = find_cluster(address)
-        if found is None:
-            yield Line(
-                "no cluster is known here, so each script runs its jobs itself. To start a cluster:"
-            )
-            yield Line("map-reduce cluster --nodes 3 --detach")
-            return
-        report = ring_report(address, certs)
-    except NoNodeError as error:
-        advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
-        yield Line(str(error), STATUSES["ring"], advice)
-    except ClusterError as error:
-        yield Line(str(error), STATUSES["ring"])
-    except ConfigError as error:
-        yield Line(str(error), EXIT_SETTING)
-    else:
-        yield from _report(report, found.source)
-
-
-def _report(report: RingReport, source: str) -> Iterator[Line]:
-    size = len(report.census.ring())
-    yield Line(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
-    for finding in findings_of(report):
-        yield Line(f"{finding.word}: {finding.told}", STATUSES[finding.word], finding.advice)
-    pythons = {node.python for node in report.nodes.values()}
-    if pythons - {PYTHON}:
-        text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"
-        yield Line(text, 1, "submit jobs with the same Python version as the nodes")
-    versions = {node.version for node in report.nodes.values()}
-    if len(versions) > 1:
-        text = f"the nodes run different versions: {', '.join(sorted(versions))}"
-        yield Line(text, 1, "finish the upgrade, one node after another")
-    if size in LITTLE_SAFETY:
-        yield Line(LITTLE_SAFETY[size])

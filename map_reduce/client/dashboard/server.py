@@ -4,7 +4,7 @@
                     │
                     └────────▶ SharedAnswers ──▶ Shown, which asks the cluster
 
-``Shown`` answers questions about jobs (``client/page.py``). The page gets all data about the
+``Shown`` answers questions about jobs (``client/dashboard/sources.py``). The page gets all data about the
 cluster from these answers. For nodes, it is a client like any other.
 """
 
@@ -376,7 +376,7 @@ class _PageFile(NamedTuple):
 def _files() -> dict[str, _PageFile]:
     """The page's files by name. index.html is also under ""."""
     files = {}
-    for file in resources.files("map_reduce.dashboard").joinpath("page").iterdir():
+    for file in resources.files("map_reduce.client.dashboard").joinpath("page").iterdir():
         ending = file.name.rpartition(".")[2]
         if ending in KINDS:
             files[file.name] = _PageFile(KINDS[ending], gzip.compress(file.read_bytes(), mtime=0))

@@ -1,0 +1,112 @@
+"""Defines the flags that several commands share."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from map_reduce.errors import did_you_mean
+from map_reduce.util.arguments import StoreOnce
+from map_reduce.util.redaction import redact_links
+from map_reduce.writers.text import FORMATS
+
+EXIT_FAILED = 1
+
+
+class Parser(argparse.ArgumentParser):
+    """A parser that suggests the right command or flag after a typing error."""
+
+    def __init__(self, **details: Any) -> None:
+        self._flags: list[str] = []
+        self._commands: Mapping[str, Parser] | None = None
+        super().__init__(**details)
+
+    def add_argument(self, *names: Any, **details: Any) -> argparse.Action:
+        self._flags += [name for name in names if name.startswith("--")]
+        return super().add_argument(*names, **details)
+
+    def add_subparsers(self, **details: Any) -> Any:
+        added = super().add_subparsers(**details)
+        self._commands = added.choices
+        return added
+
+    def error(self, message: str) -> NoReturn:
+        super().error(redact_links(message))
+
+    def check(self, arguments: Sequence[str]) -> None:
+        """Exit with a hint if a command or flag looks like a known one; argparse reports all other
+        errors."""
+        for at, word in enumerate(arguments):
+            flag = word.partition("=")[0]
+            if word == "--":
+                return
+            if flag.startswith("--"):
+                known = any(flag_known.startswith(flag) for flag_known in self._flags)
+                if not known and (hint := did_you_mean(flag, self._flags)):
+                    self.error(f"there is no flag {flag!r}{hint}")
+            elif self._commands is not None and not word.startswith("-"):
+                if word in self._commands:
+                    self._commands[word].check(arguments[at + 1 :])
+                elif hint := did_you_mean(word, self._commands):
+                    self.error(f"there is no command {word!r}{hint}")
+                return
+
+
+def add_results(command: argparse.ArgumentParser) -> None:
+    add = command.add_argument
+    add(
+        "--top",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="only the N results with the largest values",
+    )
+    add("--json", action="store_true", help="print one [key, value] on each line")
+    add(
+        "--output",
+        action=StoreOnce,
+        metavar="FOLDER",
+        help="save the results as files in this folder, or at s3://BUCKET/NAME",
+    )
+    add(
+        "--format",
+        action=StoreOnce,
+        metavar="|".join(FORMATS),
+        help="format of these files (default jsonl); csv.gz and others are compressed",
+    )
+    add(
+        "--by",
+        action=StoreOnce,
+        metavar="FUNCTION",
+        help="function that names the file for each key; str: one file for each key",
+    )
+
+
+def add_job(command: argparse.ArgumentParser) -> None:
+    """Add the argument that names a job, and the flags that name its cluster."""
+    command.add_argument(
+        "job", metavar="JOB", help="id of the job, or the beginning of it (see map-reduce jobs)"
+    )
+    add_access(command)
+
+
+def add_access(command: argparse.ArgumentParser, whose: str = "client") -> None:
+    """Add the flags that name a cluster and the credentials for it."""
+    command.add_argument(
+        "--address",
+        metavar="HOST:PORT",
+        help="any node of the cluster (default: found automatically)",
+    )
+    add_certs(command, whose)
+
+
+def add_certs(command: argparse.ArgumentParser, whose: str) -> None:
+    command.add_argument(
+        "--certs",
+        type=Path,
+        dest="certs_folder",
+        metavar="FOLDER",
+        help=f"folder with certificates of a {whose} (MR_CERTS_FOLDER)",
+    )

@@ -1,0 +1,154 @@
+"""Loads the functions that flags such as ``--map`` name."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import importlib
+import importlib.util
+import re
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from map_reduce import maps, reducers
+from map_reduce.errors import (
+    FunctionError,
+    did_you_mean,
+)
+
+# ------------------------------------------------------------------ functions
+
+
+READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
+    "map": (maps, ("words", "lower_words", "lines", "fields(7)", "matches('error')")),
+    "reduce": (
+        reducers,
+        (
+            *(
+                name
+                for name in reducers.__all__
+                if isinstance(getattr(reducers, name), reducers.Reducer)
+            ),
+            *("top(3)", "bottom(3)"),
+        ),
+    ),
+    "by": (builtins, ("str",)),
+}
+"""The module and names of the ready-made functions for each role."""
+
+CALL = re.compile(r"(\w+)\(.*\)", re.DOTALL)
+PATTERN = re.compile(r"""^(matches\(\s*(?:pattern\s*=\s*)?)(?=["'])""")
+
+
+def load_functions(texts: Mapping[str, str]) -> dict[str, Callable[..., Any]]:
+    """Return the functions of a job, by their roles: see :func:`load_function`.
+
+    Raises:
+        FunctionError: as there; or the name is a ready-made map function and also a function in a
+            file that another role names, so it is ambiguous.
+    """
+    functions = {role: load_function(text, role) for role, text in texts.items()}
+    name = texts.get("map", "")
+    for where in dict.fromkeys(text.rpartition(":")[0] for text in texts.values()):
+        if where and name.isidentifier() and hasattr(_module(where), name):
+            raise FunctionError(
+                f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {where}:{name} for the one in "
+                f"{where}, map_reduce.maps:{name} for the ready-made one"
+            )
+    return functions
+
+
+def load_function(text: str, role: str) -> Callable[..., Any]:
+    """Return the function that ``jobs.py:count`` or ``package.module:count`` names. For map and
+    reduce it can also be a ready-made one, such as ``fields(7)``, ``sum`` or ``top(3)``.
+
+    Raises:
+        FunctionError: there is no such file, module or name, or loading it failed.
+    """
+    if role in READY_MADE and (ready := _ready_made(text, role)) is not None:
+        return ready
+    where, colon, name = text.rpartition(":")
+    if not colon or not where or not name or CALL.fullmatch(text):
+        problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
+        if role in READY_MADE:
+            names = READY_MADE[role][1]
+            problem += (
+                f", or use a ready-made function{did_you_mean(text, names)}: {', '.join(names)}"
+            )
+        raise FunctionError(problem)
+    try:
+        module = _module(where)
+    except FunctionError:
+        raise
+    except Exception as error:  # the user's module can raise anything while it loads
+        problem = f"{type(error).__name__}: {error}"
+        raise FunctionError(f"--{role} {text!r}: loading {where} failed: {problem}") from error
+    try:
+        function = getattr(module, name)
+    except AttributeError:
+        hint = did_you_mean(name, (word for word in vars(module) if not word.startswith("_")))
+        raise FunctionError(f"--{role} {text!r}: {where} has no {name!r}{hint}") from None
+    if not callable(function):
+        raise FunctionError(f"--{role} {text!r}: {name} is not a function")
+    return function  # type: ignore[no-any-return]
+
+
+def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
+    """Return the ready-made function; None if there is none for this name and these arguments."""
+    home, names = READY_MADE[role]
+    if text in names and text.isidentifier():
+        return getattr(home, text)  # type: ignore[no-any-return]
+    call = CALL.fullmatch(text)
+    if call is None or call[1] not in {name.partition("(")[0] for name in names if "(" in name}:
+        return None
+    try:
+        # A pattern is a raw string: \b matches the edge of a word, and is no backspace.
+        parsed = ast.parse(PATTERN.sub(r"\1r", text), mode="eval").body
+        assert isinstance(parsed, ast.Call)
+        given = [ast.literal_eval(argument) for argument in parsed.args]
+        named = {str(word.arg): ast.literal_eval(word.value) for word in parsed.keywords}
+    except (SyntaxError, ValueError, AssertionError):
+        example = next(name for name in names if name.startswith(f"{call[1]}("))
+        raise FunctionError(
+            f"--{role} {text!r}: write numbers without quotes and strings in quotes, as in "
+            f"{example}, and put the whole argument into the other kind of quotes for the shell; "
+            "for your own function write FILE.py:NAME or MODULE:NAME"
+        ) from None
+    try:
+        return getattr(home, call[1])(*given, **named)  # type: ignore[no-any-return]
+    except TypeError as error:
+        raise FunctionError(f"--{role} {text!r}: {error}") from None
+
+
+def _module(where: str) -> ModuleType:
+    return _load_file(Path(where)) if where.endswith(".py") else _import(where)
+
+
+def _import(where: str) -> ModuleType:
+    if "" not in sys.path:
+        sys.path.insert(0, "")  # modules of the current folder, as with python -m
+    return importlib.import_module(where)
+
+
+def _load_file(path: Path) -> ModuleType:
+    """Load a file as one module, even if several functions come from it."""
+    name = f"_map_reduce_run_{path.resolve().stem}"
+    if name in sys.modules:
+        return sys.modules[name]
+    if not path.is_file():
+        raise FunctionError(f"there is no file {path}")
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise FunctionError(f"{path} cannot be loaded as Python")
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
+    sys.path.insert(0, str(path.resolve().parent))  # for modules in the same folder
+    try:
+        spec.loader.exec_module(module)
+    except BaseException:  # also sys.exit() in the file: as import does
+        del sys.modules[name]
+        raise
+    return module

@@ -1,0 +1,174 @@
+"""``map-reduce ring``, ``ping`` and ``doctor``: report a ring's problems to people and programs.
+
+Each kind of problem has an exit status. If there are several problems, the lowest counts.
+
+The doctor checks this machine and its cluster, and says what to do. It changes nothing. It runs the
+same checks as a node or client, and prints their messages.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.cluster.ring_report import (
+    STATUSES,
+    Finding,
+    findings_of,
+    report_fields,
+    report_text,
+    ring_report,
+    told,
+)
+from map_reduce.client.cluster.status import open_cluster, tell_as_node
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
+from map_reduce.messages import (
+    AcceptNodes,
+    FindSuccessor,
+    GetNode,
+    NodeStatus,
+    Route,
+    identifier_bytes,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.bootstrap import own_host
+from map_reduce.server.configs import NodeConfig
+
+POLL_S = 1.0
+
+PING_S_MAX = 4.0
+"""After this time, ping does not try again. The health check of the image allows ten seconds."""
+
+
+def status_of(findings: Iterable[Finding]) -> int:
+    """Return the exit status: 0 if there is no problem."""
+    return min((STATUSES[finding.word] for finding in findings), default=0)
+
+
+def _fields(findings: Sequence[Finding]) -> dict[str, Any]:
+    return {
+        "healthy": not findings,
+        "status": status_of(findings),
+        "problems": [
+            {**finding._asdict(), "status": STATUSES[finding.word]} for finding in findings
+        ],
+    }
+
+
+# --------------------------------------------------------------------- a whole ring
+
+
+def ring(
+    address: str | None,
+    certs: Path | None,
+    *,
+    as_json: bool = False,
+    wait_s: float = 0.0,
+    nodes: int | None = None,
+) -> tuple[str, int]:
+    """Return the text to print about a ring, and the exit status.
+
+    Args:
+        wait_s: how long to wait until there is no problem and no repair.
+        nodes: how many nodes there should be; None: as many as the nodes expect.
+
+    Raises:
+        NoNodeError: no node answers.
+        ConfigError: ``wait_s`` or ``nodes`` makes no sense.
+    """
+    if not wait_s >= 0:  # nan, too
+        raise ConfigError(f"--wait is {wait_s:g}; it is a time in seconds, at least 0")
+    if nodes is not None and nodes < 1:
+        raise ConfigError(f"--nodes is {nodes}; a cluster has at least 1 node")
+    until_s = time.monotonic() + wait_s
+    pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+    while True:
+        left_s = until_s - time.monotonic()
+        try:
+            report = ring_report(address, certs)
+        except NoNodeError:
+            if left_s <= 0:
+                raise
+        else:
+            findings = findings_of(report, nodes, complete=wait_s > 0)
+            if not findings or left_s <= 0:
+                break
+        pause.wait(min(POLL_S, max(0.0, left_s)))
+    if as_json:
+        return json.dumps(report_fields(report) | _fields(findings), indent=1), status_of(findings)
+    return report_text(report, findings), status_of(findings)
+
+
+def accept(address: str | None, certs: Path | None) -> str:
+    """Tell all nodes that their present number is enough.
+
+    Raises:
+        NoNodeError: no node answers.
+        Refused: the cluster uses certificates, and this is not a node's.
+    """
+    with open_cluster(address, certs) as access:
+        members = access.members()
+        for member in members:
+            tell_as_node(access, member, AcceptNodes(), "ring --accept")
+    nodes = f"{len(members)} node{'s' if len(members) != 1 else ''}"
+    return f"the cluster now counts as complete with {nodes}"
+
+
+# --------------------------------------------------------------------- one node
+
+
+def ping(
+    address: str | None, certs: Path | None, *, as_json: bool = False, alive: bool = False
+) -> tuple[str, int]:
+    """Ask one node, by default that of this machine's settings; return text and exit status.
+
+    Args:
+        alive: check only that the node answers.
+
+    Raises:
+        NoNodeError: the node does not answer.
+        Unreachable: the node answers, but is in no ring, or cut off from it.
+        ConfigError: no node is named.
+    """
+    if address is None:
+        config = NodeConfig.from_environment()
+        if not config.port:
+            raise ConfigError("name the node with --address, or with MR_HOST and MR_PORT")
+        address = str(Address(own_host(config.host), config.port))
+    try:
+        text, findings = _ask_node(address, certs, alive=alive)
+    except ClusterError as error:
+        if not as_json:
+            raise
+        text, findings = "", [Finding("ring", address, str(error))]
+    if as_json:
+        return json.dumps({"address": address} | _fields(findings), indent=1), status_of(findings)
+    return "\n".join([text, *told(findings)]), status_of(findings)
+
+
+def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
+    access = open_cluster(address, certs, PING_S_MAX)
+    try:
+        if alive:
+            return f"{address} answers", []
+        node = Address.parse(address)
+        about = access.peers.request(node, GetNode(), NodeStatus)
+        found = [Finding(problem.word, address, problem.text) for problem in about.problems]
+        found = [finding for finding in found if finding.word in STATUSES]
+        found.sort(key=lambda finding: STATUSES[finding.word])
+        if found and found[0].word == "ring":
+            return f"{address} answers", found
+        target = FindSuccessor(identifier_bytes(about.member.identifier))
+        route = access.peers.request(node, target, Route)
+    except ClusterError as error:
+        raise Unreachable(f"{address} answers, but is not in a ring: {error}") from error
+    finally:
+        access.close()
+    if not route.owns:
+        raise Unreachable(f"{address} has not finished joining its ring")
+    others = len(route.members) - 1
+    return f"{address} is in its ring, with {others} successor{'s' if others != 1 else ''}", found

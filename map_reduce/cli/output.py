@@ -1,0 +1,173 @@
+"""Prints the results of a job in the shell."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import Any, TextIO
+
+from map_reduce.client.cluster.jobs import short
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.fetch import ResultPairs
+from map_reduce.errors import (
+    ConfigError,
+    OutputError,
+)
+from map_reduce.util.ordering import IncomparableError, in_order, is_nan
+from map_reduce.writers.text import check_format
+from map_reduce.writers.values import json_encoder, unfit
+
+# ------------------------------------------------------------------ results
+
+
+RESULTS_AT_A_TIME = 1 << 14
+_BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
+
+
+def prepare_output(
+    folder: str | None, format: str | None, top: int | None, by: str | None = None
+) -> None:
+    """Check the flags for the output before the job begins.
+
+    Raises:
+        ConfigError: there is no such format, or the number of results to print is wrong, or ``by``,
+            which names files, was given without a folder.
+        OutputError: the folder is not empty, or cannot be made.
+    """
+    if top is not None and top < 1:
+        raise ConfigError(f"--top is {top}; it is the number of results to print, at least 1")
+    if top is not None and folder is not None:
+        raise ConfigError("--top prints results; to write them to a file, use > FILE, not --output")
+    if format is not None:
+        check_format(format)
+        if folder is None:
+            print(
+                "map-reduce: --format is for files: without --output FOLDER, results are printed "
+                "as lines of text, or with --json as JSON",
+                file=sys.stderr,
+            )
+    if folder is not None:
+        place_of(folder).check()
+    elif by is not None:
+        raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
+
+
+def give_results(
+    job: JobHandle,
+    folder: str | None,
+    format: str | None,
+    *,
+    as_json: bool,
+    top: int | None,
+    by: Callable[[Any], Any] | None = None,
+) -> None:
+    """Wait for a job, save or print its results, and print its counters and skipped records.
+
+    ``top``: print only this many results, those with the largest values. ``by``: see
+    :meth:`JobHandle.save`.
+    """
+    if folder is not None:
+        job.save(folder, format or "", by=by)
+    else:
+        results = job.stream() if top is None else largest(job.stream(), top)
+        write_results(results, sys.stdout, as_json=as_json)
+    write_account(job, sys.stderr)
+
+
+@contextlib.contextmanager
+def plain_warnings() -> Iterator[None]:
+    """Write warnings as messages of the command, without a line of its code."""
+
+    def write(message: Warning | str, *_: Any, **__: Any) -> None:
+        print(f"map-reduce: {message}", file=sys.stderr)
+
+    with warnings.catch_warnings():
+        warnings.showwarning = write
+        yield
+
+
+def write_beginning(job: JobHandle, flags: str, out: TextIO) -> None:
+    """Write the id of a job that runs on a cluster, and the command that cancels it."""
+    cancel = f"map-reduce cancel {short(job.id)}{flags}"
+    out.write(f"map-reduce: job {job.id} has begun; to end it: {cancel}\n")
+
+
+def write_next_steps(job: JobHandle, flags: str, out: TextIO) -> None:
+    """Write what can be done if a function failed with a record or key."""
+    out.write(
+        f"To call the function again in a debugger: map-reduce replay {short(job.id)}{flags} "
+        "--pdb\nTo leave up to ten such records and keys out: --on-bad-record skip:10\n"
+    )
+
+
+def largest(results: Iterable[tuple[Any, Any]], many: int) -> ResultPairs:
+    """Return the results with the largest values, the largest first. Equal ones are in the order of
+    their keys, if these have one. NaN comes after all numbers, and None last. At most some
+    thousands are in memory at a time.
+
+    Raises:
+        OutputError: two values cannot be compared.
+    """
+    best: ResultPairs = []
+    results = iter(results)
+    while some := list(islice(results, max(many, RESULTS_AT_A_TIME))):
+        if len(best) == many and {int}.issuperset(type(value) for _, value in (best[-1], *some)):
+            least = best[-1][1]
+            some = [pair for pair in some if pair[1] >= least]
+        best += some
+        with contextlib.suppress(IncomparableError):
+            best = in_order(best, itemgetter(0))
+        nothing = [pair for pair in best if pair[1] is None]
+        nans = [pair for pair in best if is_nan(pair[1])]
+        numbers = [pair for pair in best if not (pair[1] is None or is_nan(pair[1]))]
+        try:
+            ordered = in_order(numbers, itemgetter(1), descending=True)
+        except IncomparableError as error:
+            raise OutputError(
+                f"--top: the results cannot be ranked: {error}. Run it without --top"
+            ) from error
+        best = (ordered + nans + nothing)[:many]
+    return best
+
+
+def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: bool) -> None:
+    """Write a line for each key: ``key<TAB>value``, or ``[key, value]`` as JSON.
+
+    Values that JSON cannot express are written as their ``repr``, and characters that ``out``
+    cannot encode are escaped.
+    """
+    encode = json_encoder(repr)
+    for key, value in results:
+        try:
+            text = f"{encode([key, value])}\n" if as_json else f"{key}\t{value}\n"
+        except ValueError as error:
+            raise unfit("JSON" if as_json else "text", key, value, str(error)) from error
+        try:
+            out.write(text)
+        except UnicodeEncodeError:
+            letters = out.encoding
+            if as_json:
+                out.write(_BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text))
+            else:
+                out.write(text.encode(letters, "backslashreplace").decode(letters))
+
+
+def write_account(job: JobHandle, out: TextIO) -> None:
+    """Write the job's counters, and the records and keys that it has left out."""
+    for name, count in sorted(job.counters.items()):
+        out.write(f"map-reduce: {name}: {count:,}\n")
+    if total := job.skipped_total:
+        what = "bad record or key was" if total == 1 else "bad records and keys were"
+        out.write(f"map-reduce: {total:,} {what} left out:\n")
+        skipped = job.skipped
+        for where, record, error in skipped:
+            out.write(f"  {where}{': ' if record else ''}{record}: {error}\n")
+        if total > len(skipped):
+            out.write(f"  and {total - len(skipped):,} more\n")

@@ -1,0 +1,123 @@
+"""Formats the output of ``map-reduce status``."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from map_reduce.client.cluster.status import ClusterStatus, column_of, missed, phase_text
+from map_reduce.messages import (
+    JobLine,
+    NodeStatus,
+)
+
+
+def status_json(status: ClusterStatus) -> str:
+    """``{"cluster_id", "nodes": [{"address", "pid", "id", …}], "jobs": […], "silent": […]}``."""
+    return json.dumps(
+        {
+            "cluster_id": status.cluster_id,
+            "nodes": [_node(node) for node in status.nodes],
+            "jobs": [_job(node, job) for node in status.nodes for job in node.jobs],
+            "silent": [str(member) for member in status.silent],
+        },
+        indent=1,
+    )
+
+
+def _node(node: NodeStatus) -> dict[str, Any]:
+    return {
+        "address": str(node.member.address),
+        "pid": node.pid,
+        "id": f"{node.member.identifier:040x}",
+        "incarnation": node.member.incarnation,
+        "slots": node.slots,
+        "slots_busy": node.slots_busy,
+        "blocks": node.blocks,
+        "block_bytes": node.block_bytes,
+        "predecessor": None if node.predecessor is None else str(node.predecessor),
+        "successors": [str(member) for member in node.successors],
+        "python": node.python,
+        "version": node.version,
+        "up_s": round(node.up_s, 3),
+        "problems": [{"word": word.word, "text": word.text} for word in node.problems],
+    }
+
+
+def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
+    progress = job.progress
+    return {
+        "id": job.job_id,
+        "name": job.name,
+        "master": str(node.member.address),
+        "phase": progress.phase,
+        "tasks_done": progress.map_tasks_done + progress.reduce_tasks_done,
+        "tasks_total": progress.map_tasks_total + progress.reduce_tasks_total,
+        "records": progress.records,
+        "elapsed_s": round(progress.elapsed_s, 3),
+        "counters": dict(job.counters),
+        "skipped": job.skipped,
+    }
+
+
+LITTLE_SAFETY = {
+    0: "no node answers",
+    1: "one node: if it fails, its jobs are lost",
+    2: "two nodes: if one fails, some of the jobs are lost",
+    3: "fewer than five nodes: no job is lost if one fails, but some can be if two fail at once",
+}
+
+
+def status_text(status: ClusterStatus) -> str:
+    """Return a table for people, and what the size of the ring means for safety."""
+    size = len(status.nodes)
+    lines = [f"cluster {status.cluster_id}: {size} node{'s' if size != 1 else ''}", ""]
+    width = column_of([*(node.member for node in status.nodes), *status.silent])
+    lines.append(
+        f"{'address':<{width}}{'id':<10}{'pid':>8}{'up':>9}{'busy':>8}{'blocks':>8}{'MB':>8}"
+    )
+    for node in status.nodes:
+        busy = f"{node.slots_busy}/{node.slots}"
+        lines.append(
+            f"{node.member.address!s:<{width}}{f'{node.member.identifier:040x}'[:8]}  "
+            f"{node.pid:>8}{_up_text(node.up_s):>9}{busy:>8}{node.blocks:>8}"
+            f"{node.block_bytes / 1e6:>8.1f}"
+        )
+    lines += [f"{member!s:<{width}}does not answer" for member in status.silent]
+    for node in status.nodes:
+        for problem in node.problems:
+            lines.append(f"{node.member!s:<{width}}problem with {problem.word}: {problem.text}")
+    jobs = [(node, job) for node in status.nodes for job in node.jobs]
+    listed = {job.job_id for _, job in jobs}
+    for node in status.nodes:
+        for job in node.watched:
+            if job.note or (job.waiting_for and job.job_id not in listed):
+                jobs.append((node, job))
+                listed.add(job.job_id)
+    here = {str(node.member) for node in status.nodes}
+    if jobs:
+        lines += ["", f"{'job':<34}{'name':<20}{'phase':<11}{'tasks':>10}{'records':>12}"]
+    for node, job in jobs:
+        line = _job(node, job)
+        tasks = f"{line['tasks_done']}/{line['tasks_total']}"
+        lines.append(
+            f"{job.job_id[:32]:<34}{job.name[:19]:<20}{phase_text(line['phase']):<11}{tasks:>10}"
+            f"{line['records']:>12,}"
+        )
+        counted = [f"{name} {count:,}" for name, count in job.counters]
+        counted += [f"left out {job.skipped:,}"] if job.skipped else []
+        if job.waiting_for:
+            counted.append(f"waits for {missed(job.waiting_for, here)}")
+        counted += [f"{node.member} {job.note}"] if job.note else []
+        if counted:
+            lines.append(f"    {'; '.join(counted)}")
+    if size < 5:
+        lines += ["", LITTLE_SAFETY[min(size, 3)]]
+    return "\n".join(lines)
+
+
+def _up_text(seconds: float) -> str:
+    for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds // length_s:.0f} {unit}"
+    return f"{seconds:.0f} s"

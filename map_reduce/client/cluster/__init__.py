@@ -1,0 +1,1 @@
+"""Asks a cluster about its nodes and jobs."""

@@ -1,0 +1,176 @@
+"""Lists the jobs of a cluster, and finds one by its id."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+from map_reduce.client.cluster.status import ask_nodes, missed
+from map_reduce.client.explain import JobReport
+from map_reduce.errors import (
+    ClusterError,
+    ConfigError,
+    JobLostError,
+)
+from map_reduce.messages import (
+    ENDED,
+    Figures,
+    JobLine,
+    NodeStatus,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Access
+
+# ----------------------------------------------------------------------
+# Combine the answers of all nodes into a list of the cluster's jobs.
+
+
+@dataclass(frozen=True)
+class JobInfo:
+    """A job that a cluster knows.
+
+    Attributes:
+        id: for :meth:`ServerInterface.attach`.
+        phase: ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``; ``watched``
+            if the job's master does not answer.
+        master: the address of the job's master; "" if there is none or it is silent.
+        epoch: the number of masters that the job has had.
+        waiting_for: addresses of nodes without which the job cannot go on.
+        report: the cost of an ended job, as long as its master is there.
+        time_s: how long the job has taken.
+        ended_at_s: seconds since 1970, if known.
+        kept: whether the cluster still has the job, and its results if it is done.
+        waits_for: ``waiting_for`` as text, which tells if other nodes have these addresses now.
+    """
+
+    id: str
+    name: str
+    phase: str
+    master: str
+    epoch: int
+    waiting_for: tuple[str, ...] = ()
+    report: JobReport | None = None
+    time_s: float = 0.0
+    ended_at_s: float | None = None
+    kept: bool = True
+    waits_for: str = ""
+
+
+def jobs_of(access: Access) -> list[JobInfo]:
+    """Ask all nodes for their jobs; raises ClusterError if none answers."""
+    nodes, silent = ask_nodes(access)
+    if not nodes:
+        raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
+    here = {str(member) for member in nodes}
+    return best_of(lines_of(nodes), access.cluster.replicas, here)
+
+
+def lines_of(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
+    """Yield what each node tells of its jobs and of those that it watches, with its address."""
+    for member, node in nodes.items():
+        for line in (*node.jobs, *node.watched):
+            yield str(member.address), line
+
+
+def latest_of(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]:
+    """Return each job's line from its latest master, with that node's address; or else the line of
+    the node that knows the latest master, and ""."""
+    best: dict[str, tuple[tuple[int, bool], JobLine, str]] = {}
+    for address, line in lines:
+        is_master = line.progress.phase != "watched"
+        rank = (line.epoch, is_master)
+        if line.job_id not in best or rank > best[line.job_id][0]:
+            best[line.job_id] = rank, line, address if is_master else ""
+    return [(line, master) for _, line, master in best.values()]
+
+
+def best_of(
+    lines: Iterable[tuple[str, JobLine]], replicas: int = 1, here: Collection[str] = ()
+) -> list[JobInfo]:
+    """Return one entry for each job. ``here``: the addresses of the nodes that answer."""
+    return [
+        JobInfo(
+            line.job_id,
+            line.name,
+            line.progress.phase,
+            master,
+            line.epoch,
+            tuple(map(str, line.waiting_for)),
+            _report(line, replicas),
+            line.progress.elapsed_s,
+            waits_for=missed(line.waiting_for, here),
+        )
+        for line, master in latest_of(lines)
+    ]
+
+
+def _report(line: JobLine, replicas: int) -> JobReport | None:
+    if line.progress.phase not in ENDED or line.figures == Figures():
+        return None
+    return JobReport.of(line, replicas=replicas)
+
+
+CANDIDATES_MAX = 10
+SHORT = 8
+ID_LENGTH = 64
+
+
+def short(job_id: str) -> str:
+    """Return the beginning of an id, long enough for people to distinguish jobs."""
+    return job_id[:SHORT]
+
+
+def find_job(access: Access, beginning: str) -> str:
+    """Return the id of the only job whose id starts with ``beginning``. A whole id stays as it is.
+
+    Raises:
+        JobLostError: no id starts so.
+        ConfigError: several ids start so; the message names them. Or ``beginning`` is empty.
+        ClusterError: no node answers.
+    """
+    return whole_id(beginning, lambda _: {job.id: job.name for job in jobs_of(access)}, _lost)
+
+
+def _lost(beginning: str) -> JobLostError:
+    return JobLostError(
+        f"the cluster has no job whose id begins with {beginning!r}: it was released, its results "
+        "have expired, or it belongs to another cluster. `map-reduce jobs` lists the jobs, and "
+        "`map-reduce show` also shows past ones"
+    )
+
+
+def whole_id(
+    beginning: str,
+    names_of: Callable[[str], Mapping[str, str]],
+    unknown: Callable[[str], JobLostError],
+) -> str:
+    """Return the only id that starts with ``beginning``, among the jobs in ``names_of``.
+
+    Raises as :func:`find_job`; ``unknown`` makes the exception if no id starts so.
+    """
+    wanted = beginning.strip().lower()
+    if len(wanted) == ID_LENGTH:
+        return wanted
+    if not wanted:  # an empty shell variable must not select the only job
+        raise ConfigError("name a job by its id, or by the beginning of its id")
+    jobs = {job_id: name for job_id, name in names_of(wanted).items() if job_id.startswith(wanted)}
+    if len(jobs) == 1:
+        return next(iter(jobs))
+    if not jobs:
+        raise unknown(beginning)
+    apart = range(SHORT, ID_LENGTH + 1)
+    length = next(
+        length for length in apart if len({job_id[:length] for job_id in jobs}) == len(jobs)
+    )
+    named = [f"{job_id[:length]} ({printable(name)})" for job_id, name in jobs.items()]
+    more = f" and {len(jobs) - CANDIDATES_MAX} more" if len(jobs) > CANDIDATES_MAX else ""
+    raise ConfigError(
+        f"{beginning!r} is the beginning of {len(jobs)} jobs; write more of the id: "
+        f"{', '.join(named[:CANDIDATES_MAX])}{more}"
+    )
+
+
+def printable(text: str) -> str:
+    """Replace characters that could move a terminal's cursor, because others choose the names of
+    jobs."""
+    return "".join(letter if letter.isprintable() else "?" for letter in text)

@@ -1,0 +1,221 @@
+"""Polls the status of one job, whichever node is its master."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+
+import msgspec
+
+from map_reduce import errors
+from map_reduce.errors import (
+    ClusterError,
+    JobLostError,
+    NotListening,
+    Refused,
+    Unreachable,
+)
+from map_reduce.messages import (
+    ENDED,
+    Busy,
+    CancelJob,
+    Done,
+    Failure,
+    GetJob,
+    JobStatus,
+    NoJob,
+    ReleaseJob,
+)
+from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.ring.lookup import replica_group
+from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle
+
+LATER_S, LATER_S_MAX = 0.02, 0.5
+"""Pause before the next round if all nodes answered that they do not know yet; it grows."""
+
+BUSY_S_MAX = 30.0
+
+
+class JobSource:
+    """Asks for one job: first the node that answered last, then the nodes at its place on the ring.
+
+    Args:
+        master: the member that is probably its master.
+    """
+
+    def __init__(self, access: Access, job_id: str, master: Member | None) -> None:
+        self._access = access
+        self._job_id = job_id
+        self._best: Address | None = None if master is None else master.address
+        self._best_is_master = master is not None
+        self.asked_s = 0.0
+        """When the last request that got an answer was sent."""
+
+    def status(
+        self,
+        first_part: int = 0,
+        tally: bool = False,
+        *,
+        hold_s: float = 0.0,
+        begun: bool = True,
+    ) -> JobStatus:
+        """Return the master's answer, or else the newest one that another node has.
+
+        Args:
+            hold_s: how long the master may hold its answer until the job has ended or, if it is not
+                known to have ``begun``, until it begins. The master may always answer earlier.
+
+        Raises:
+            JobLostError: all nodes that should know the job and are there answered, and none knows
+                it.
+            NotListening: none of these nodes is there.
+            ClusterError: some nodes do not answer now, or are still reading the job's record.
+        """
+        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+        pause_s, until_s = LATER_S, time.monotonic() + BUSY_S_MAX
+        while time.monotonic() < until_s:
+            message = GetJob(self._job_id, first_part, tally, hold_s, begun)
+            status = self._ask_round(message)
+            if status is not None:
+                return status
+            pause.wait(pause_s)
+            pause_s = min(1.5 * pause_s, LATER_S_MAX)
+        raise Refused(
+            f"job {self._job_id}: the nodes that know it are still reading its record; try again "
+            "in a few seconds"
+        )
+
+    def _ask_round(self, message: GetJob) -> JobStatus | None:
+        """Ask each node once. None if the nodes that know the job are still reading its record."""
+        found: JobStatus | None = None
+        problems: list[str] = []
+        answered = busy = silent = False
+        named: list[Address] = []
+        for address in self._candidates(named):
+            try:
+                reply = self._ask_one(address, message)
+            except ClusterError as error:
+                problems.append(str(error))
+                silent = silent or not isinstance(error, NotListening)
+                continue
+            answered = True
+            busy = busy or isinstance(reply, Busy)
+            if not isinstance(reply, JobStatus):
+                continue
+            is_master = reply.master is not None and reply.master.address == address
+            if is_master or reply.progress.phase in ENDED:
+                self._best, self._best_is_master = address, is_master
+                return reply
+            if found is None or reply.epoch > found.epoch:
+                found = reply
+            if reply.master is not None:
+                named.append(reply.master.address)
+        if found is not None:
+            return found
+        if busy:
+            return None
+        if answered and not silent:
+            raise JobLostError(
+                f"no node knows job {self._job_id} any more: its results were released, or have "
+                "expired. Submit the job again"
+            )
+        who = "the nodes that may know it do not answer" if answered else "no node answers"
+        kind = Unreachable if silent else NotListening
+        raise kind(f"job {self._job_id}: {who}; {'; '.join(problems)}")
+
+    def _ask_one(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
+        may_hold = self._best_is_master and address == self._best
+        if not may_hold:
+            message = msgspec.structs.replace(message, hold_s=0.0)
+        self.asked_s = time.monotonic()
+        try:
+            return self._access.peers.request(address, message, JobStatus, Busy, NoJob)
+        except ClusterError:
+            if may_hold:
+                self._best_is_master = False  # from now on, first ask it for a sign of life
+            raise
+
+    def release(self) -> None:
+        """Release the job. If its master is known, do not wait for the answer.
+
+        Raises:
+            ClusterError: no node answers.
+        """
+        message, peers = ReleaseJob(self._job_id), self._access.peers
+        if self._best is not None and self._best_is_master:
+            posted = peers.post(self._best, message, peers.timeout_s)
+            if posted is not None:
+                self._access.read_later(posted, partial(self.tell, message))
+                return
+        self.tell(message)
+
+    def tell(self, message: CancelJob | ReleaseJob) -> bool:
+        """Send the message to a node that knows the job; False if no node does.
+
+        Raises:
+            ClusterError: no node answers.
+        """
+        problems = []
+        answered = False
+        for address in self._candidates([]):
+            try:
+                reply = self._access.peers.request(address, message, Done, NoJob)
+            except ClusterError as error:
+                problems.append(str(error))
+                continue
+            answered = True
+            if isinstance(reply, Done):
+                return True
+        if not answered:
+            raise Unreachable(f"job {self._job_id}: no node answers; {'; '.join(problems)}")
+        return False
+
+    def _candidates(self, named: list[Address]) -> Iterator[Address]:
+        """Yield each node to ask once: those that answers have ``named`` first."""
+        tried: set[Address] = set()
+        line = self._line()
+        while (address := named.pop() if named else next(line, None)) is not None:
+            if address not in tried:
+                tried.add(address)
+                yield address
+
+    def _line(self) -> Iterator[Address]:
+        """Yield the nodes that may know the job, best first. Look up the ring only if the first one
+        does not help."""
+        if self._best is not None:
+            yield self._best
+        try:
+            line = self._access.locate(identifier_of(self._job_id))
+        except ClusterError:
+            line = self._access.members()  # another way into the ring
+            line = self._access.locate(identifier_of(self._job_id)) if line else ()
+        for member in replica_group(line, self._access.cluster.replicas):
+            yield member.address
+
+
+# ----------------------------------------------------------------------
+# Turn a failure that was sent as data back into an exception.
+
+
+def error_of(failure: Failure) -> errors.MapReduceError:
+    """Return the exception for a failure, with the user's own exception as its cause if it has
+    one."""
+    kind = getattr(errors, failure.kind, None)
+    if not (isinstance(kind, type) and issubclass(kind, errors.MapReduceError)):
+        return errors.JobError(f"{failure.kind}: {failure.message}")
+    if issubclass(kind, errors.UserCodeError):
+        return errors.with_type_of(kind, failure.message, _original(failure))
+    return kind(failure.message)
+
+
+def _original(failure: Failure) -> BaseException | None:
+    if not failure.exception:
+        return None
+    try:
+        original = unpickle(failure.exception)
+    except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
+        return None
+    return original if isinstance(original, BaseException) else None

@@ -1,0 +1,1 @@
+"""A web page about jobs and the ring."""

@@ -1,0 +1,377 @@
+"""Converts jobs and the ring to the JSON that the page shows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.client.explain import measured
+from map_reduce.client.history.records import (
+    report_of,
+)
+from map_reduce.client.progress import JobProgress
+from map_reduce.messages import (
+    Failure,
+    JobLine,
+    JobStatus,
+    JobTasks,
+    NodeStatus,
+    PaceMark,
+    PastJob,
+    PastJobLine,
+    Progress,
+    Timeline,
+)
+from map_reduce.messages.identifiers import RING_SIZE, Member, distance
+
+# ----------------------------------------------------------------------
+# Turn messages about jobs and rings into plain values for the page's JSON. These functions only
+# compute.
+
+
+Plain = dict[str, Any]
+
+# ----------------------------------------------------------------------
+# The time that a job still needs: a range, because it is an estimate.
+
+TOLD_AFTER_S = 1.0
+
+TOLD_FROM = 0.03
+"""The share of a phase that must be done before the rest is estimated."""
+
+LATELY = 0.3
+"""The last part of the job's time, whose pace counts as the present pace."""
+
+UNEVEN = 1.4
+"""Reduce tasks are few, and the last one decides: factor by which the time can differ."""
+
+REDUCE_TO_MAP = 1 / 3
+"""Reducing takes at most about this share of the time of mapping; it is a guess."""
+
+
+def time_left(
+    progress: Progress, marks: Sequence[PaceMark], reduced: float = 0.0
+) -> tuple[float, float] | None:
+    """Return the least and the most seconds that the job probably still needs; None if it is too
+    early. Its time is that of its present master, as in ``marks``.
+
+    Both come from the pace of the whole phase and, in the map phase, from the latest pace.
+    ``reduced``: the share of the reduce tasks' bytes that is done.
+    """
+    now_s = progress.elapsed_s
+    if progress.phase == "map":
+        total, done = progress.input_bytes_total, progress.input_bytes_done
+        points = [(mark.at_ms / 1000, mark.input_bytes) for mark in marks]
+        if not total:
+            total, done = progress.map_tasks_total, progress.map_tasks_done
+            points = [(mark.at_ms / 1000, mark.tasks) for mark in marks]
+        span = _left(points, now_s, done, total)
+        if span is None:
+            return None
+        low_s, high_s = span
+        return low_s, high_s + (now_s + high_s) * REDUCE_TO_MAP
+    if progress.phase == "reduce":
+        mapped = [mark.at_ms / 1000 for mark in marks if mark.tasks < progress.map_tasks_total]
+        for_s = now_s - (mapped[-1] if mapped else 0.0)
+        if for_s < TOLD_AFTER_S or reduced < TOLD_FROM:
+            return None
+        left_s = for_s * (1 - reduced) / reduced
+        return left_s / UNEVEN, left_s * UNEVEN
+    return None
+
+
+def _left(
+    points: Sequence[tuple[float, int]], for_s: float, done: int, total: int
+) -> tuple[float, float] | None:
+    here = done - (points[0][1] if points else 0)  # without the work of earlier masters
+    if for_s < TOLD_AFTER_S or not total or done < TOLD_FROM * total or here <= 0:
+        return None
+    spans = [for_s * (total - done) / here]
+    before = [point for point in points if point[0] <= (1 - LATELY) * for_s]
+    if before and (lately := done - before[-1][1]) > 0:
+        spans.append((for_s - before[-1][0]) * (total - done) / lately)
+    return max(0.0, min(spans)), max(0.0, max(spans))
+
+
+# ----------------------------------------------------------------------
+# Split the message of a failure into parts.
+
+_FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
+_IN_USER_CODE = re.compile(r"  (?:in \w+, )?(?:at|near|after about) ")
+_TRIES = re.compile(r"The same has happened in |This was the last of ")
+_ON = re.compile(r"  on node ")
+
+ADVICE: Mapping[str, str] = {
+    "MapError": "Fix the line above, then run the job again. Or leave out such records: "
+    'on_bad_record="skip:1%".',
+    "ReduceError": "Fix the line above, then run the job again. Or leave such keys out: "
+    'on_bad_record="skip:1%".',
+    "CombineError": "The combiner gets values from map and values that it returned itself. Fix "
+    "it, or run the job without it.",
+    "BadPairError": "Have map return or yield (key, value) pairs.",
+    "BadRecordsError": "Check whether the input is correct. If it is, allow more bad records.",
+    "WorkerDiedError": "If memory ran out, give the workers more memory, or the node fewer slots. "
+    "If it was a crash, call the function with this record alone.",
+    "JobCancelledError": "There was no error: the job was cancelled.",
+}
+"""What to do next, by the class of the error, if its message does not say."""
+
+
+def failure_of(failure: Failure) -> Plain:
+    """Return the parts of its message, as ``execution/failures.py`` writes them. All other lines
+    become ``notes``."""
+    what: list[str] = []
+    where = on = ""
+    frames: list[Plain] = []
+    notes: list[str] = []
+    tries: list[str] = []
+    for line in failure.message.splitlines():
+        if found := _FRAME.fullmatch(line):
+            frames.append({**found.groupdict(), "source": ""})
+        elif line.startswith("    ") and frames and not frames[-1]["source"]:
+            frames[-1]["source"] = line.strip()
+        elif _IN_USER_CODE.match(line) and not where:
+            where = line.strip()
+        elif _ON.match(line) and not on:
+            on = line.strip()
+        elif _TRIES.match(line):
+            tries.append(line)
+        elif line.startswith("  ") or frames or on:
+            notes.append(line.strip())
+        else:
+            what.append(line)
+    return {
+        "kind": failure.kind,
+        "what": "\n".join(what),
+        "where": where,
+        "on": on,
+        "tries": " ".join(tries),
+        "frames": frames,
+        "notes": notes,
+        "output": failure.output,
+        "replays": bool(failure.call),
+        "advice": ADVICE.get(failure.kind, ""),
+        "text": f"{failure.kind}: {failure.message}",
+    }
+
+
+# ----------------------------------------------------------------------
+# A single job.
+
+
+def job_of(
+    job: PastJob,
+    tasks: JobTasks | None,
+    *,
+    replicas: int,
+    status: JobStatus | None = None,
+    timeline: Timeline | None = None,
+) -> Plain:
+    """Return everything that a job's page shows.
+
+    Args:
+        status: the answer of the job's master, if the job is still there.
+        timeline: used if no node has the job's tasks.
+    """
+    progress, figures = job.progress, job.figures
+    latest, reduced = progress, 0.0
+    if tasks is not None:
+        latest = msgspec.structs.replace(progress, elapsed_s=tasks.now_ms / 1000)
+        reduced = tasks.reduced
+    line = timeline if tasks is None else tasks.timeline
+    return {
+        "id": job.job_id,
+        "name": job.name,
+        "state": progress.phase,
+        "progress": _progress(progress),
+        "left": time_left(latest, line.marks if line else (), reduced),
+        "master": str(status.master) if status and status.master else "",
+        "masters": job.epoch,
+        "waiting_for": [*map(str, status.waiting_for)] if status else [],
+        "ended_at_s": job.ended_at_s or None,
+        "command": job.command,
+        "stacks": job.tally.stacks,
+        "counters": job.tally.counters,
+        "skipped": {
+            "total": job.skipped,
+            "first": [(bad.where, bad.record, bad.error) for bad in job.tally.skipped],
+        },
+        "failure": None if job.failure is None else failure_of(job.failure),
+        "report": msgspec.to_builtins(report_of(job, replicas)),
+        "explanation": measured(figures, progress.phase, combines=None).as_dict(),
+        "timeline": None if line is None else timeline_of(line),
+        "tasks": None if tasks is None else _tasks(tasks),
+    }
+
+
+def _progress(progress: Progress) -> Plain:
+    shown = JobProgress.of(progress)
+    return {
+        **shown._asdict(),
+        "maps": (progress.map_tasks_done, progress.map_tasks_total),
+        "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
+        "attempts_failed": progress.attempts_failed,
+    }
+
+
+def timeline_of(timeline: Timeline) -> Plain:
+    """Return rows without names for each value, because there can be thousands."""
+    return {
+        "lanes": [(str(lane.node), lane.slot) for lane in timeline.lanes],
+        "spans": [
+            (one.lane, one.from_ms, one.upto_ms, one.busy_ms, one.attempts, one.kind)
+            for one in timeline.spans
+        ],
+        "marks": [
+            (
+                *(mark.at_ms, mark.records, mark.input_bytes),
+                *(mark.tasks, mark.busy, mark.memory_bytes),
+            )
+            for mark in timeline.marks
+        ],
+        "hidden": timeline.hidden,
+    }
+
+
+def _tasks(tasks: JobTasks) -> Plain:
+    return {
+        "now_ms": tasks.now_ms,
+        "waiting": tasks.waiting,
+        "waits_for": tasks.waits_for,
+        "reduced": tasks.reduced,
+        "partitions": tasks.partitions,
+        "per_bar": tasks.per_bar,
+        "slow": [
+            {
+                "name": f"{slow.phase} {slow.task}" + (f", from {slow.first}" * bool(slow.first)),
+                "node": str(slow.node),
+                "for_s": slow.for_s,
+                "expected_s": slow.expected_s,
+                "done": slow.done,
+                "why": slow.why,
+            }
+            for slow in tasks.slow
+        ],
+    }
+
+
+def line_of(line: JobLine, master: str) -> Plain:
+    """Return a job's entry in the list of jobs. ``master``: "" if no master answers."""
+    waiting_for = [str(address) for address in line.waiting_for]
+    return _listed(line, ended_at_s=None, master=master, waiting_for=waiting_for)
+
+
+def line_of_past(line: PastJobLine) -> Plain:
+    """Return the entry of a job that is remembered."""
+    return _listed(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
+
+
+def _listed(line: JobLine | PastJobLine, **more: Any) -> Plain:
+    progress = JobProgress.of(line.progress)
+    return {
+        "id": line.job_id,
+        "name": line.name,
+        "state": progress.phase,
+        "fraction": progress.fraction,
+        "records": progress.records,
+        "tasks": progress.tasks_total,
+        "time_s": progress.elapsed_s,
+        **more,
+    }
+
+
+# ----------------------------------------------------------------------
+# A ring.
+
+
+def ring_of(report: RingReport) -> Plain:
+    """Return a small ring, with its copies and the nodes that its members suspect."""
+    places = report.census.places
+    suspected = {member for place in places for member in (*place.suspects, *place.dead)}
+    nodes = []
+    for place in places:
+        arc = report.arc(place.member)
+        state = "cut off" if place.cut_off else place.standing
+        nodes.append(
+            {
+                **_node(place.member, report.nodes.get(place.member)),
+                "state": "suspected" if place.member in suspected else state,
+                "share": report.arc_share(place.member),
+                "owned": 0 if arc is None else arc.blocks,
+                "short": 0 if arc is None else arc.short,
+            }
+        )
+    for silent in report.census.silent:
+        nodes.append({**_node(silent.member, None), "state": "silent", "why": silent.why})
+    return {
+        "nodes": sorted(nodes, key=lambda node: float(node["at"])),
+        "whole": report.whole,
+        "flaws": [*report.wrong, *report.flaws][:10],
+        "replicas": min(report.replicas, len(report.health.arcs)),
+        "blocks": sum(arc.blocks for arc in report.health.arcs),
+        "short": report.health.short,
+        "records": report.records.records,
+        "copies_known": True,
+    }
+
+
+def large_ring_of(
+    members: Sequence[Member],
+    known: Mapping[Member, NodeStatus],
+    silent: Mapping[Member, str],
+    replicas: int,
+) -> Plain:
+    """Return a large ring, whose nodes are asked a few at a time; its copies are not counted."""
+    nodes = []
+    for number, member in enumerate(members):
+        arc = distance(members[number - 1].identifier, member.identifier) or RING_SIZE
+        state = "silent" if member in silent else "member"
+        nodes.append(
+            {
+                **_node(member, known.get(member)),
+                "state": state,
+                "why": silent.get(member, ""),
+                "share": arc / RING_SIZE,
+                "owned": 0,
+                "short": 0,
+            }
+        )
+    return {
+        "nodes": nodes,
+        "whole": not silent,
+        "flaws": list(silent.values())[:10],
+        "replicas": replicas,
+        "blocks": 0,
+        "short": 0,
+        "records": 0,
+        "copies_known": False,
+    }
+
+
+def _node(member: Member, node: NodeStatus | None) -> Plain:
+    about: Plain = {
+        "address": str(member.address),
+        "at": member.identifier / RING_SIZE,
+        "id": f"{member.identifier:040x}"[:8],
+        "share": 0.0,
+        "owned": 0,
+        "short": 0,
+        "why": "",
+        "known": node is not None,
+    }
+    if node is None:
+        return {**about, "slots": 0, "busy": 0, "blocks": 0, "bytes": 0, "jobs": []}
+    masters_of = [line for line in node.jobs if line.progress.phase != "watched"]
+    return {
+        **about,
+        "slots": node.slots,
+        "busy": node.slots_busy,
+        "blocks": node.blocks,
+        "bytes": node.block_bytes,
+        "version": f"{node.version}, Python {node.python}",
+        "jobs": [(line.job_id, line.name, line.progress.phase) for line in masters_of[-20:]],
+    }

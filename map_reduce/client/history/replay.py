@@ -1,0 +1,161 @@
+"""Calls a job's function again with the record at which it failed."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    JobError,
+)
+from map_reduce.job import Job
+from map_reduce.messages import (
+    Failure,
+    Tally,
+)
+from map_reduce.pickling import HERE
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.items import unpickle
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.environment import state_folder
+from map_reduce.util.fs import make_private
+from map_reduce.util.redaction import mask_arguments
+
+JOBS_MAX = 50
+"""Jobs whose functions are kept."""
+
+_CALLERS = ("map_reduce", "map_reduce.client")
+
+BYTES_MAX = 16 << 20
+"""Largest size of one job's functions."""
+
+
+class FailedCall(NamedTuple):
+    """The arguments with which a user's function has failed."""
+
+    where: str
+    pickled: bytes
+
+
+def calls_of(failure: Failure | None, tally: Tally) -> list[FailedCall]:
+    """Return the call that ended the job, then those of skipped records and keys."""
+    ended = [] if failure is None else [FailedCall("the failure", failure.call)]
+    skipped = [FailedCall(f"{bad.where}: {bad.record}", bad.call) for bad in tally.skipped]
+    return [call for call in ended + skipped if call.pickled]
+
+
+def chosen(calls: list[FailedCall], number: int) -> FailedCall:
+    """Return the call with this number, from 1. Raises JobError if there is none at all, and
+    ConfigError if there are fewer."""
+    if not calls:
+        raise JobError(
+            "there is nothing to replay: no record of this job failed in map or reduce, or the "
+            "record was longer than 16 KiB (1 KiB if it was left out), or contained a secret"
+        )
+    if not 1 <= number <= len(calls):
+        raise ConfigError(f"there is no failed record {number}; there are {len(calls)}")
+    return calls[number - 1]
+
+
+def again(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
+    """Call the function again with the same arguments, and return its result.
+
+    Args:
+        pdb: if the function raises, open the debugger at that line, and then return None.
+
+    Raises:
+        Exception: what the function raises.
+    """
+    phase, arguments = unpickle(call.pickled)
+    function = map if phase == "map" else reduce
+    try:
+        result = function(*arguments)
+        return list(result) if isinstance(result, Iterator) else result
+    except Exception as error:
+        if not pdb:
+            raise
+        import pdb as debugger  # noqa: T100  the user asks for it
+
+        print_error(error)
+        debugger.post_mortem(error.__traceback__)
+        return None
+
+
+def print_error(error: Exception) -> None:
+    """Print an exception of the user's function, with the calls inside that function only."""
+    calls = error.__traceback__
+    while calls is not None and calls.tb_frame.f_globals.get("__package__") in _CALLERS:
+        calls = calls.tb_next
+    traceback.print_exception(error.with_traceback(calls or error.__traceback__))
+
+
+# ------------------------------------------------------------------ the functions of a job
+
+
+def _folder() -> Path:
+    return state_folder() / "replay"
+
+
+def keep_functions(job_id: str, job: Job) -> None:
+    """Store the functions for another program of this user, without the secrets of ``sys.argv``.
+
+    Raises:
+        OSError: the state folder cannot be written to.
+        FunctionError: the functions do not pickle any more.
+    """
+    data = mask_arguments(pickle_functions(job), [str(word) for word in sys.argv])
+    if len(data) > BYTES_MAX:
+        return
+    folder = _folder()
+    make_private(folder)
+    with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
+        file.write(data)
+    os.replace(file.name, folder / job_id)
+    kept = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
+    for path in kept[:-JOBS_MAX]:
+        path.unlink(missing_ok=True)
+
+
+def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
+    """Return the map and reduce functions of a job.
+
+    Args:
+        alone: this process does nothing else. So it can behave like a worker process of the job,
+            with the modules and settings that the job needs.
+
+    Raises:
+        JobError: the functions are not stored on this machine.
+        FunctionError: the functions cannot be loaded here.
+    """
+    try:
+        data = (_folder() / job_id).read_bytes()
+    except OSError:
+        raise JobError(
+            f"the functions of job {job_id} are not on this machine. Replay the job on the "
+            "machine that started it, or call job.replay() in the program that started it"
+        ) from None
+    if alone:
+        HERE.be_a_worker()
+    try:
+        map, reduce, *_ = pickle.loads(data)
+    except Exception as error:  # a user's module can raise anything on import
+        raise FunctionError(
+            f"the functions of job {job_id} cannot be unpickled here: {error}"
+        ) from error
+    return map, reduce
+
+
+def keep_quietly(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
+    """Store the functions if there is a call to repeat; a full disk is no reason to fail."""
+    if job is not None and calls:
+        with suppress(OSError, FunctionError):
+            keep_functions(job_id, job)

@@ -1,0 +1,162 @@
+"""Cuts the items of a list or iterator into splits."""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.messages import (
+    InlineItems,
+)
+from map_reduce.readers.frames import FrameRows
+from map_reduce.server.configs import ITEMS_PER_CHUNK
+from map_reduce.shipping.items import pickle_items
+from map_reduce.util.lazy import Late
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs import snapshots
+else:  # only for files and iterators
+    snapshots = Late("map_reduce.client.inputs.snapshots")
+
+
+def lasting(items: Iterable[Any]) -> Iterator[Any]:
+    """Yield the same items, none of which changes later.
+
+    Raises:
+        InputTypeError: an item has changed, although the first items had not.
+        Exception: any exception that ``items`` raises.
+    """
+    source = iter(items)
+    if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
+        return source  # a list or another collection that keeps its items
+    return snapshots.watched(source)
+
+
+# ----------------------------------------------------------------------
+# Cut items into chunks that are each worth a task.
+#
+# The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
+# ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the input's
+# length is known, the chunks have equal sizes, but for the last ones (``LAST_SHARES``); otherwise
+# each has twice the items of the previous one. The cut never changes the result, only the time.
+#
+# A few small items are one task, which also reduces: usually it is over before a second task could
+# begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
+
+
+TASKS_PER_SLOT = 4
+"""Tasks for each slot if the input's length is known and its size allows it."""
+
+FEW_CHUNKS = 8
+"""Up to so many of the smallest chunks are one task if the items are small."""
+
+FEW_BYTES_MAX = 64 << 10
+"""The size of such a task, about."""
+
+CHUNK_BYTES_TARGET = 4 << 20
+
+CHUNK_BYTES_MAX = 64 << 20
+"""A larger chunk is halved, down to single items."""
+
+LAST_SHARES = (4, 2, 1)
+"""Slots never work at the same speed, so some wait while others map their last split. To shorten
+that wait, each slot's last two splits are a half and a quarter as long as the others."""
+
+_UNMEASURED_ITEMS_MAX = 1024
+"""The most items in the first chunk, because their size is not known yet."""
+
+
+def last_shares(pieces: int, slots: int) -> list[int]:
+    """Return the relative sizes of a job's last splits, about ``pieces`` of them, so that all slots
+    end at about the same time."""
+    rounds = round(pieces / slots)
+    if slots == 1 or rounds < 2:
+        return [1] * pieces
+    usual, *shorter = LAST_SHARES
+    return [share for share in [usual] * (rounds - 1) + shorter for _ in range(slots)]
+
+
+def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
+    """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
+    have fewer."""
+    chunks = max(1, min(slots * TASKS_PER_SLOT, length // items_per_chunk))
+    shares = last_shares(chunks, slots)
+    total = sum(shares)
+    if len(shares) == chunks or length < items_per_chunk * total:
+        return [-(-length // chunks)] * chunks
+    ends = [length * end // total for end in itertools.accumulate(shares, initial=0)]
+    return [last - first for first, last in itertools.pairwise(ends)]
+
+
+def item_chunks(
+    items: ItemInput, slots: int, items_per_chunk: int = ITEMS_PER_CHUNK
+) -> Iterator[InlineItems]:
+    """Yield the items in order, in pickled chunks; reads from ``items`` only as far as needed.
+
+    Args:
+        items: read only once.
+        slots: number in the whole cluster.
+        items_per_chunk: fewest items of a chunk, unless they are too large or too few.
+
+    Raises:
+        InputTypeError: an item does not pickle; the message has its number or key.
+        Exception: any exception that the user's iterable raises.
+    """
+    take = _taking(items)
+    few = FEW_CHUNKS * items_per_chunk
+    sizes = [items_per_chunk]
+    if items.length is not None:
+        sizes = chunk_sizes(items.length, slots, items_per_chunk)
+    size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
+    fitting = _UNMEASURED_ITEMS_MAX
+    index = data_bytes = 0
+    while batch := take(max(items_per_chunk, min(size, fitting))):
+        if not index and len(batch) < few and (items.length or 0) <= few:
+            batch = _with_more(batch, take, few, items.keyed)
+            size = max(size, len(batch))
+        for chunk in _pickled(batch, index, items.keyed):
+            data_bytes += len(chunk.data)
+            yield chunk
+        index += len(batch)
+        fitting = CHUNK_BYTES_TARGET * index // data_bytes
+        size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
+
+
+def _with_more(
+    first: Sequence[Any], take: Callable[[int], Sequence[Any]], few: int, keyed: bool
+) -> Sequence[Any]:
+    """Return the first items with the next ones, ``few`` in all, if they are small."""
+    if len(pickle_items(first, 0, keyed)) * few > FEW_BYTES_MAX * len(first):
+        return first
+    more = take(few - len(first))
+    return first.followed_by(more) if isinstance(first, FrameRows) else [*first, *more]
+
+
+def _taking(items: ItemInput) -> Callable[[int], Sequence[Any]]:
+    """Return a function that takes the next ``count`` records."""
+    if isinstance(items.records, FrameRows):  # it is sent by columns
+        rows, starts = items.records, [0]
+
+        def next_rows(count: int) -> FrameRows:
+            start = starts.pop()
+            starts.append(start + count)
+            return rows[start : start + count]  # type: ignore[no-any-return]
+
+        return next_rows
+    source = iter(items.records) if items.lasts else lasting(items.records)
+    return lambda count: list(islice(source, count))
+
+
+def _pickled(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
+    data = pickle_items(batch, first_index, keyed)
+    if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
+        yield InlineItems(data, len(batch), first_index, keyed)
+        return
+    del data  # each half is pickled separately
+    half = len(batch) // 2
+    yield from _pickled(batch[:half], first_index, keyed)
+    yield from _pickled(batch[half:], first_index + half, keyed)

@@ -1,0 +1,208 @@
+"""Cut an input into splits.
+
+They have small data inline, files by their paths, and everything else as blocks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from map_reduce.client.inputs.item_splits import FEW_CHUNKS, item_chunks
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
+from map_reduce.errors import ClusterError
+from map_reduce.messages import (
+    BlockRef,
+    BlockText,
+    CheckFiles,
+    FilesSeen,
+    FileStamp,
+    InlineItems,
+    Split,
+    UnreadFile,
+    UnreadFiles,
+    size_bytes_of,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Access
+from map_reduce.tuples import NamedTuple
+from map_reduce.util.lazy import Late
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs import file_splits, table_warnings
+    from map_reduce.client.inputs.file_splits import TextBlock
+    from map_reduce.client.inputs.sampling import SampleInput
+else:  # only for files and iterators
+    file_splits = Late("map_reduce.client.inputs.file_splits")
+    table_warnings = Late("map_reduce.client.inputs.table_warnings")
+
+
+# ------------------------------------------------------------------ cutting
+
+
+SENT_BYTES_MAX = 64 << 10
+"""Data up to this size is sent in a job's specification, more in blocks."""
+
+STAMPS_PER_MESSAGE_MAX = 2_000
+
+
+class Cut(NamedTuple):
+    """The splits of an input, its size, and the nodes that can open its files (none if no
+    files)."""
+
+    splits: tuple[Split, ...]
+    readers: tuple[Member, ...]
+    input_bytes: int
+
+
+def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
+    """Whether it is known before the cut that an input has work for several slots."""
+    if isinstance(source, FileInput):
+        return source.size_bytes > file_splits.SPLIT_BYTES_MIN
+    if isinstance(source, ItemInput):
+        return (source.length or 0) > FEW_CHUNKS * items_per_chunk
+    return isinstance(source, RingInput) and len(source.splits) > 1
+
+
+class Cutter:
+    """Cuts inputs for one job.
+
+    Args:
+        slots: worker processes in the cluster; the size of splits depends on their number.
+        put: stores a block of the job's input.
+        check: checks that the job's functions unpickle, before anything big is stored.
+        numbered: whether the job needs the numbers of lines.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        slots: int,
+        put: Callable[[bytes], BlockRef],
+        check: Callable[[], object],
+        *,
+        numbered: bool = True,
+    ) -> None:
+        self._access = access
+        self._slots = slots
+        self._put = put
+        self._check = check
+        self._numbered = numbered
+
+    def settled(self, source: AnyInput | SampleInput) -> AnyInput | SampleInput:
+        """Return an input that can be read again: data from pipes is stored in blocks first.
+
+        Raises as :meth:`cut`.
+        """
+        if not isinstance(source, FileInput):
+            return source
+        _look_at_rows(source)
+        if not source.pipes:
+            return source
+        self._access.expect_work()
+        self._check()
+        return RingInput(self._blocks(source))
+
+    def cut(self, sources: Iterable[AnyInput | SampleInput]) -> Cut:
+        """Cut all inputs, one after another.
+
+        Raises InputError, ClusterError, and what ``check`` raises.
+        """
+        cuts = [self._cut(source) for source in sources]
+        return Cut(
+            tuple(split for cut in cuts for split in cut.splits),
+            next((cut.readers for cut in cuts if cut.readers), ()),
+            sum(cut.input_bytes for cut in cuts),
+        )
+
+    def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
+        """Store an entire input in blocks that outlive a job."""
+        if isinstance(source, FileInput):
+            _look_at_rows(source)
+            return self._blocks(source, lasting=True)
+        return tuple(
+            chunk.in_block(self._put(chunk.data), lasting=True) for chunk in self._chunks(source)
+        )
+
+    def _cut(self, source: AnyInput | SampleInput) -> Cut:
+        if isinstance(source, FileInput):
+            return self._cut_files(source)
+        if isinstance(source, RingInput):
+            splits = source.splits
+        elif isinstance(source, ItemInput):
+            splits = tuple(self._items(self._chunks(source)))
+        else:
+            splits = tuple(self._sampled(source))
+        return Cut(splits, (), sum(map(size_bytes_of, splits)))
+
+    def _chunks(self, source: ItemInput) -> Iterator[InlineItems]:
+        return item_chunks(source, self._slots, self._access.cluster.items_per_chunk)
+
+    def _items(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
+        """Send few bytes inside the job's specification: then no block is stored, and no node is
+        asked before the job is submitted."""
+        small: list[InlineItems] = []
+        size_bytes = 0
+        for chunk in chunks:
+            small.append(chunk)
+            size_bytes += len(chunk.data)
+            if len(small) == 2:
+                self._access.expect_work()
+            if size_bytes > SENT_BYTES_MAX:
+                break
+        else:
+            yield from small
+            return
+        self._check()
+        for chunk in itertools.chain(small, chunks):
+            yield chunk.in_block(self._put(chunk.data))
+
+    def _sampled(self, source: SampleInput) -> Iterator[Split]:
+        self._check()
+        for piece in source.pieces:
+            yield self._text(piece) if isinstance(piece, file_splits.TextBlock) else piece
+
+    def _blocks(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
+        splits: list[Split] = []
+        unread: list[UnreadFile] = []
+        for block in file_splits.file_blocks(files, self._slots):
+            if isinstance(block, UnreadFile):
+                unread.append(block)
+            else:
+                splits.append(self._text(block, lasting))
+        return (*splits, *_told(unread))
+
+    def _text(self, block: TextBlock, lasting: bool = False) -> BlockText:
+        ref = self._put(block.data)
+        return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
+
+    def _cut_files(self, files: FileInput) -> Cut:
+        plan = file_splits.file_plan(files, self._slots, numbered=self._numbered)
+        members = self._access.patiently(self._access.members)
+        if all(self._sees(member, plan.stamps) for member in members):
+            return Cut((*plan.splits, *_told(plan.unread)), members, plan.total_bytes)
+        self._check()
+        splits = self._blocks(files)
+        return Cut(splits, (), sum(map(size_bytes_of, splits)))
+
+    def _sees(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
+        for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
+            message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
+            try:
+                reply = self._access.peers.request(member.address, message, FilesSeen)
+            except ClusterError:
+                return False
+            if not reply.all_seen:
+                return False
+        return True
+
+
+def _look_at_rows(files: FileInput) -> None:
+    if files.format.rows.kind:  # not for plain lines
+        table_warnings.warn_of_odd_rows(files)
+
+
+def _told(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:
+    """Return the message that tells a job which files it has to leave out."""
+    return (UnreadFiles(tuple(unread)),) if unread else ()

@@ -1,0 +1,1 @@
+"""Brings the results of a job to the script."""

@@ -1,0 +1,114 @@
+"""Fetches the results of a job from its nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import Generator, Iterable, Iterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.errors import (
+    BlockMissingError,
+    ClusterError,
+)
+from map_reduce.messages import (
+    BlockRef,
+    JobStatus,
+    OutputPart,
+    PartItems,
+    names,
+)
+from map_reduce.pickling.results import (
+    Lists,
+    lists_in,
+)
+from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle_next
+
+# ------------------------------------------------------------------ results
+
+
+JOINED_BYTES_MAX = 64 << 10
+"""Largest size of small parts that are joined to one split."""
+
+ResultPairs = list[tuple[Any, Any]]
+
+
+def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
+    """Yield one task's results, at most some tens of thousands at a time.
+
+    Raises:
+        UserCodeError: the results do not unpickle in this process.
+        ClusterError: no node that answers has the results.
+    """
+    with _opened(part, access) as file:
+        yield from lists_in(file, job_id, unpickle_next)
+
+
+def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
+    """Write a part of a job's results to ``path`` and return it.
+
+    Raises:
+        JobLostError: the results were released, or have expired.
+        ClusterError: no node that answers has the results.
+    """
+    try:
+        return access.blocks.fetch(ref, path)
+    except BlockMissingError:
+        with contextlib.suppress(ClusterError):
+            JobSource(access, names.job_of(ref.name), None).status()
+        raise
+
+
+@contextlib.contextmanager
+def _opened(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
+    if part.ref is None:
+        yield io.BytesIO(part.inline)
+        return
+    import tempfile  # late: small results come with the job's end
+
+    with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
+        path = fetch_result(part.ref, Path(folder) / "part", access)
+        file = open(path, "rb")  # noqa: SIM115  it outlives its name, so nothing can be left behind
+    with file:
+        yield file
+
+
+def pieces_of(part: OutputPart, access: Access, job_id: str) -> Iterator[ResultPairs]:
+    """Yield the same results as (key, value) pairs. Raises as :func:`lists_of`."""
+    for keys, values in lists_of(part, access, job_id):
+        yield list(zip(keys, values, strict=True))
+
+
+def files_of(
+    parts: Iterable[OutputPart], access: Access
+) -> Generator[tuple[BinaryIO, int], None, None]:
+    """Yield each part's file, which is open until the next one, and its number of results."""
+    for part in parts:
+        with _opened(part, access) as file:
+            yield file, part.records
+
+
+def form_of(status: JobStatus) -> str:
+    """Return the format in which an ended job's tasks have written its results; "" for pairs."""
+    if not status.parts:
+        return ""
+    first = status.parts[0]
+    return f"{first.form}.{first.packing}" if first.packing else first.form
+
+
+def splits_of(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
+    """Return the parts as the input of another job, in order: a split for each block, and one for
+    neighbours that are small enough to be sent with the job."""
+    splits: list[PartItems] = []
+    for part in parts:
+        last = splits[-1] if splits else None
+        inline = part.inline if last is None else last.inline + part.inline
+        joins = last is not None and last.ref is None and part.ref is None
+        if last is not None and joins and len(inline) <= JOINED_BYTES_MAX:
+            splits[-1] = PartItems(inline, None, last.count + part.records)
+        elif part.records:
+            splits.append(PartItems(part.inline, part.ref, part.records))
+    return tuple(splits)

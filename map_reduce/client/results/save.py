@@ -1,0 +1,287 @@
+"""Save results as files: one for each task that has results, or one for each key.
+
+If a job was started with ``save_as``, its tasks have already written the contents of the files
+(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the copy is a
+hard link, if the file system allows it. :class:`Destination` makes the files appear, and deletes
+them after an error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.results.destinations import Destination
+from map_reduce.client.results.fetch import ResultPairs, fetch_result
+from map_reduce.errors import OutputError
+from map_reduce.messages import OutputPart
+from map_reduce.messages.identifiers import blake2b
+from map_reduce.pickling import dumps
+from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle_next
+from map_reduce.util.lazy import Late
+from map_reduce.writers.text import line_of, packer, split_format
+from map_reduce.writers.values import encoded, unfit
+
+if TYPE_CHECKING:
+    import shutil
+
+else:  # most results are saved in a folder
+    shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
+
+
+# ----------------------------------------------------------------------
+# Save results in a folder or in a store such as S3: either all files appear there, or none.
+#
+# While files are written they have no names, or hidden ones. When all are complete, a note lists
+# their final names, and each file gets its own. So the next save can recognize the files of an
+# interrupted one, and deletes them.
+#
+#     a folder    .saving, locked        .NAME.unfinished ──▶ NAME, and .saving is deleted
+#     a store     files of this machine ──▶ uploads that nobody sees ──▶ .saving ──▶ objects
+
+
+# ------------------------------------------------------------------ results as files
+
+
+_SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
+
+
+def save(
+    parts: Iterable[Iterable[ResultPairs]],
+    place: Destination,
+    format: str,
+    by: Callable[[Any], Any] | None = None,
+) -> list[Any]:
+    """Write each part, which comes as some pairs at a time, to its own file.
+
+    ``by``: instead, write one file for each different result of ``by(key)``.
+
+    Raises:
+        OutputError: a key or a value cannot be written in this format; the message names it. Or a
+            file cannot be written.
+        Exception: any exception that ``parts`` or ``by`` raises.
+    """
+    form, packing = split_format(format)
+    encode = _encoder(form)
+    with place:
+        try:
+            written: Iterable[tuple[str, Path]]
+            if by is None:
+                written = _by_part(parts, place, format, encode)
+            else:
+                written = _by_name(parts, place, format, encode, by).items()
+            if form == "parquet":
+                written = _in_parquet([*written])
+            for name, path in written:
+                _pack(path, packing)
+                place.complete(name)
+        except OSError as error:
+            raise _unwritten(place, error) from error
+        return place.publish()
+
+
+def _by_part(
+    parts: Iterable[Iterable[ResultPairs]],
+    place: Destination,
+    format: str,
+    encode: Callable[[ResultPairs], bytes],
+) -> Iterator[tuple[str, Path]]:
+    """Yield the names and files. Each file is written when it is asked for."""
+    for number, part in enumerate(parts):
+        name = _name_of_part(number, format)
+        path = place.new(name)
+        with open(path, "wb") as file:
+            for pairs in part:
+                file.write(encode(pairs))
+        yield name, path
+
+
+def _by_name(
+    parts: Iterable[Iterable[ResultPairs]],
+    place: Destination,
+    format: str,
+    encode: Callable[[ResultPairs], bytes],
+    by: Callable[[Any], Any],
+) -> dict[str, Path]:
+    """Return the written files. Each is open only while pairs are added to it."""
+    paths: dict[str, Path] = {}
+    for part in parts:
+        for pairs in part:
+            groups: dict[str, ResultPairs] = {}
+            for pair in pairs:
+                groups.setdefault(str(by(pair[0])), []).append(pair)
+            for text, some in groups.items():
+                name = f"{file_name(text)}.{_suffix(format)}"
+                if name not in paths:
+                    paths[name] = place.new(name)
+                with open(paths[name], "ab") as file:
+                    file.write(encode(some))
+    return paths
+
+
+def save_written(
+    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
+) -> list[Any]:
+    """Fetch each part into its own file; the parts are already in this format.
+
+    Raises:
+        OutputError: a file cannot be written.
+        ClusterError: no node that answers has a part.
+        Exception: any exception that ``parts`` raises.
+    """
+    with place:
+        try:
+            written: Iterable[tuple[str, Path]] = _brought(parts, place, format, access)
+            if format == "parquet":  # each task knows only the columns of its own results
+                written = _aligned([*written])
+            for name, _ in written:
+                place.complete(name)
+        except OSError as error:
+            raise _unwritten(place, error) from error
+        return place.publish()
+
+
+def _brought(
+    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
+) -> Iterator[tuple[str, Path]]:
+    """Yield the names and files. Each file is fetched when it is asked for."""
+    for number, part in enumerate(parts):
+        name = _name_of_part(number, format)
+        path = place.new(name)
+        _bring(part, path, access)
+        yield name, path
+
+
+def _bring(part: OutputPart, path: Path, access: Access) -> None:
+    path.write_bytes(part.inline)
+    if part.ref is not None:
+        own = path.stat()
+        fetch_result(part.ref, path, access)
+        found = path.stat()  # it can be a hard link to a file of the node
+        if (found.st_uid, found.st_gid) != (own.st_uid, own.st_gid):
+            _make_own(path)
+        path.chmod(own.st_mode)
+
+
+def _make_own(path: Path) -> None:
+    """Replace the file with a copy that belongs to this process's user, because the node's workers
+    run as another user."""
+    with open(path, "rb") as made:
+        path.unlink()
+        with open(path, "wb") as own:
+            shutil.copyfileobj(made, own)
+
+
+def _unwritten(place: Destination, error: OSError) -> OutputError:
+    return OutputError(f"cannot save results in {place}: {error.strerror or error}")
+
+
+# ---------------------------------------------------------------------- names
+
+
+NAME_BYTES_MAX = 180
+_UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
+
+
+def file_name(text: str) -> str:
+    """Turn any text into a file name; different texts get different names.
+
+    Characters that some file systems or shells refuse are written as in addresses: ``%2F``.
+    """
+    if len(text) > NAME_BYTES_MAX // 4 or _UNNAMABLE.search(text) or not text:
+        text = _UNNAMABLE.sub(_escaped, text) or "%"
+        data = text.encode()
+        if len(data) > NAME_BYTES_MAX:
+            digest = blake2b(data, digest_size=8).hexdigest()
+            return f"{data[:NAME_BYTES_MAX].decode(errors='ignore')}%{digest}"
+    return text
+
+
+def _escaped(sign: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in sign[0].encode("utf-8", "surrogatepass"))
+
+
+def _suffix(format: str) -> str:
+    form, packing = split_format(format)
+    return ".".join(filter(None, (_SUFFIXES.get(form, form), packing)))
+
+
+def _name_of_part(number: int, format: str) -> str:
+    return f"part-{number:05}.{_suffix(format)}"
+
+
+# ---------------------------------------------------------------- the contents of files
+
+
+def _pack(path: Path, packing: str) -> None:
+    """Replace the file with a compressed one."""
+    if not packing:
+        return
+    packed = path.with_name(f".{path.name}.packed.unfinished")
+    pack = packer(packing)
+    try:
+        with open(path, "rb") as source, open(packed, "wb") as file:
+            while data := source.read(1 << 20):
+                file.write(pack.compress(data))
+            file.write(pack.flush())
+        packed.replace(path)
+    finally:
+        packed.unlink(missing_ok=True)
+
+
+def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+    from map_reduce.writers.arrow import (
+        table_of,  # few jobs write Parquet
+        write_parquet,  # few jobs write Parquet
+    )
+
+    def tables(path: Path) -> Iterator[Any]:
+        with open(path, "rb") as file:
+            while file.peek(1):
+                pairs = unpickle_next(file)
+                yield table_of([key for key, _ in pairs], [value for _, value in pairs])
+
+    for _, path in written:
+        made = path.with_name(f".{path.name}.parquet.unfinished")
+        try:
+            write_parquet(made, partial(tables, path))
+            made.replace(path)
+        finally:
+            made.unlink(missing_ok=True)
+    return _aligned(written)
+
+
+def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+    from map_reduce.writers.arrow import align
+
+    align([path for _, path in written])
+    return written
+
+
+def _encoder(form: str) -> Callable[[ResultPairs], bytes]:
+    if form in ("pickle", "parquet"):  # Parquet files are made from pickles
+        return _pickled
+    line = line_of(form)
+    return lambda pairs: encoded([line(key, value) for key, value in pairs])
+
+
+def _pickled(pairs: ResultPairs) -> bytes:
+    try:
+        return dumps(pairs)
+    except MemoryError:
+        raise
+    except Exception as error:  # a user's __reduce__ can raise anything
+        key, value = next((pair for pair in pairs if not _pickles(pair)), pairs[0])
+        raise unfit("a pickle", key, value, f"{type(error).__name__}: {error}") from error
+
+
+def _pickles(pair: Any) -> bool:
+    try:
+        dumps(pair)
+    except Exception:  # noqa: BLE001  as above
+        return False
+    return True
