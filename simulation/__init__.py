@@ -2,7 +2,7 @@
 
 The simulator runs the procedures of ``ring`` unchanged, and replaces only threads and the network.
 All simulators share one world, with its time, network and hosts. It is installed, for users' own
-jobs: ``map_reduce/testing/world.py``. Read it first, and then::
+jobs: ``map_reduce/testing/simulator/world.py``. Read it first, and then::
 
     plan.py       draws the events of a run: joins, lookups, faults
     process.py    one node: the maintenance loop

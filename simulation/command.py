@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
-from map_reduce.testing.simulated import shrink
-from map_reduce.testing.world import World
+from map_reduce.testing.simulator.plan import shrink
+from map_reduce.testing.simulator.world import World
 
 
 class Plan(Protocol):

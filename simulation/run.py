@@ -8,8 +8,8 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import ACTED, SECOND_US, Host
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
 from simulation.command import Verdict
 from simulation.judge import Violation
 from simulation.plan import Kind, RingPlan, Settings

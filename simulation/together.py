@@ -6,7 +6,7 @@ with or without its disk. A client submits the job as a real one does. The judge
 
     the ring     it is ideal in the end
     blocks       D1 to D5 (``blocks/judge.py``); in the end each block is on its replica group
-    the job      J1, J2, J3 and J5 (``map_reduce/testing/simulated.py``), and
+    the job      J1, J2, J3 and J5 (``map_reduce/testing/simulator/node.py``), and
                  J8: when the client has released it, no node has anything of it
 
 ``python -m simulation.together --help`` runs seeds.
@@ -43,8 +43,9 @@ from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, Replica
 from map_reduce.records.repair import RecordCare
 from map_reduce.ring.lookup import lookup
 from map_reduce.server.node import answers_about_records
-from map_reduce.testing.simulated import Act, JobPlan, JobService, SimulatedCluster, VirtualDriver
-from map_reduce.testing.world import (
+from map_reduce.testing.simulator.node import JobService, SimulatedCluster, VirtualDriver
+from map_reduce.testing.simulator.plan import Act, JobPlan
+from map_reduce.testing.simulator.world import (
     SECOND_US,
     AskNodes,
     Draws,

@@ -9,8 +9,8 @@ from typing import cast
 from map_reduce.messages import FindSuccessor, Leaving, Neighbours, Notify, Pong, Route
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
 from map_reduce.ring.member import RingMember, RingState, Standing
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import SECOND_US, Draws, Network, World
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Network, World
 from simulation.judge import RingJudge
 from simulation.plan import Settings
 from simulation.process import MemberProcess

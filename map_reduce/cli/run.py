@@ -140,7 +140,7 @@ def _run(options: argparse.Namespace) -> int:
             )
         options.address = options.on
     if options.mapper or options.combiner or options.reducer:
-        from map_reduce.mrjob.runner import run_commands
+        from map_reduce.mrjob.streaming import run_commands
 
         run_commands(options)
         return 0

@@ -2,7 +2,7 @@
 
 Their work is written once, as *steps*: generators that yield a request to the outside and are sent
 the answer, or are thrown the error. A driver carries the steps out: in a node with threads and the
-ring (``server/node.py``), in the simulators in virtual time (``testing/simulated.py``). So the
+ring (``server/node.py``), in the simulators in virtual time (``testing/simulator/node.py``). So the
 simulators run the same code as a node. The requests about records are in ``records/paxos.py``.
 
 While a step waits for an answer, it holds no lock except one taken with :class:`TakeTurn`.

@@ -18,8 +18,7 @@ from map_reduce.counters import counter
 from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.mrjob.options import add_options, without_foreign
 from map_reduce.mrjob.protocol import JSONProtocol, LineProtocol, RawValueProtocol
-from map_reduce.mrjob.step import FUNCTIONS, MRStep, SparkStep
-from map_reduce.mrjob.tasks import (
+from map_reduce.mrjob.stages import (
     PLACE,
     Read,
     ScriptRawMapper,
@@ -31,6 +30,7 @@ from map_reduce.mrjob.tasks import (
     pair_of,
     whole_task,
 )
+from map_reduce.mrjob.step import FUNCTIONS, MRStep, SparkStep
 from map_reduce.mrjob.util import log_to_null, log_to_stream, to_lines
 
 if TYPE_CHECKING:

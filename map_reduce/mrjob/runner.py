@@ -30,6 +30,7 @@ from map_reduce.client.results.destinations import place_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.job import Files, Options, WholeFiles
+from map_reduce.mrjob.commands import SentFiles, SetupCommands
 from map_reduce.mrjob.compat import jobconf_from_dict, variables_of
 from map_reduce.mrjob.job import MRJob
 from map_reduce.mrjob.options import (
@@ -48,8 +49,6 @@ from map_reduce.mrjob.tasks import (
     MapRun,
     Program,
     ReduceRun,
-    SentFiles,
-    SetupCommands,
     StepFunction,
     StepPlan,
     WholeFileRun,
@@ -64,8 +63,8 @@ if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
     from map_reduce.client.results.destinations import Destination
 
-
 log = logging.getLogger(__name__)
+
 PART = "part-00000"
 STANDARD_INPUT = "/dev/stdin"
 CHUNK_BYTES = 1 << 16
@@ -349,64 +348,9 @@ def _options_of(
 
 
 COMMANDS = ("mapper", "combiner", "reducer")
-TAKEN = {*COMMANDS, "many_reducers", "files", "address", "certs_folder", "output"}
-TAKEN |= {"on", "task_timeout"}
-"""The flags for such a job."""
-
-DEFAULTS = (None, False, "utf-8", "lines", "fail")
-"""The default values of all other flags."""
 
 
-class StreamingJob(MRJob):
-    """A job whose functions are commands."""
-
-    def configure_args(self) -> None:
-        """Define an option for each command."""
-        super().configure_args()
-        for role in COMMANDS:
-            self.add_passthru_arg(f"--{role}-command")
-
-    def steps(self) -> list[MRStep]:
-        """A single step with these commands."""
-        commands = {f"{role}_cmd": getattr(self.options, f"{role}_command") for role in COMMANDS}
-        return [MRStep(**{**commands, "mapper_cmd": commands["mapper_cmd"] or "cat"})]
-
-
-def run_commands(options: Namespace) -> None:
-    """Carry out ``map-reduce run`` with ``--mapper`` or ``--reducer``.
-
-    Raises:
-        ConfigError: a flag is only for other jobs.
-        MapReduceError: as for any job.
-    """
-    for name, value in vars(options).items():
-        if name not in {*TAKEN, "command"} and value not in DEFAULTS:
-            raise ConfigError(
-                f"--{name.replace('_', '-')} works only with functions; --mapper, --combiner and "
-                "--reducer are commands that read and write lines"
-            )
-    arguments = [*options.files, "--quiet", "--no-conf"]
-    for role in COMMANDS:
-        if command := getattr(options, role):
-            arguments.append(f"--{role}-command={command}")
-    if not options.many_reducers:
-        arguments += ["-D", "mapreduce.job.reduces=1"]
-    if options.task_timeout is not None:
-        arguments += ["-D", f"mapreduce.task.timeout={round(options.task_timeout * 1000)}"]
-    if options.output is not None:
-        arguments.append(f"--output-dir={options.output}")
-    with ServerInterface(options.address, certs=options.certs_folder) as server:
-        if not server.runs_here:
-            arguments += [f"--files={path}" for path in _named_files(options)]
-        job = StreamingJob(arguments)
-        with MRJobRunner(job, server) as runner:
-            runner.run()
-            if options.output is None:
-                for chunk in runner.cat_output():
-                    sys.stdout.buffer.write(chunk)
-
-
-def _named_files(options: Namespace) -> Iterable[str]:
+def named_files(options: Namespace) -> Iterable[str]:
     """Scripts and other files below this folder that the commands name: nodes need them too."""
     texts = [text for role in COMMANDS if (text := getattr(options, role))]
     words = {os.path.normpath(word) for text in texts for word in shlex.split(text)}

@@ -12,7 +12,7 @@ input.
 
 **On a simulated cluster** (:func:`simulate`), with hundreds of random fault schedules each minute.
 The scheduler, the records of the ring, the takeovers and the code that runs tasks are those of a
-real node. The network, the clocks and the deaths of nodes are simulated (``testing/world.py``):
+real node. The network, the clocks and the deaths of nodes are simulated (``testing/simulator/world.py``):
 nothing waits, no process starts, and a seed repeats a run. Your functions run in this process.
 
     a plan from the seed ── masters die, nodes pause, messages are lost and doubled ──▶ the job
@@ -44,7 +44,8 @@ from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import InputRecord, read_records
-from map_reduce.testing.simulated import JobPlan, JobVerdict, UserWork, carry_out, draw_plan, shrink
+from map_reduce.testing.simulator.node import JobVerdict, UserWork, carry_out
+from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
 from map_reduce.tuples import NamedTuple
 from map_reduce.util.ordering import in_order
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.testing.simulated import Act, ActPlan
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import Act, ActPlan
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.plan import SEEDS, Kind, Settings
 
 FAULTS_S = 30

@@ -20,7 +20,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.node import answers_about_blocks
-from map_reduce.testing.world import SECOND_US, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, Sleep, VirtualProcess
 from map_reduce.transport import Ask, translated
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.user import asked

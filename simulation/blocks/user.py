@@ -20,7 +20,7 @@ from map_reduce.blocks.transfer import (
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
-from map_reduce.testing.world import AskNodes, VirtualProcess
+from map_reduce.testing.simulator.world import AskNodes, VirtualProcess
 from map_reduce.transport import Ask, Procedure
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
 
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic

@@ -12,7 +12,7 @@ from math import sqrt
 
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.lookup import replica_group
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import StillRing, address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic

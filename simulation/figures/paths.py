@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import log2
 
-from map_reduce.testing.world import Draws
+from map_reduce.testing.simulator.world import Draws
 from simulation.figures.still import StillRing, key_of
 from simulation.figures.table import Table
 

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Iterable
 
-from map_reduce.testing.world import SECOND_US
+from map_reduce.testing.simulator.world import SECOND_US
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
 from simulation.plan import Settings

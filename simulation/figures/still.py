@@ -10,7 +10,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.world import Draws
+from map_reduce.testing.simulator.world import Draws
 from map_reduce.transport.peers import perform
 from simulation.figures.counting import Cost, counted
 from simulation.settled import Circle, directly, settle

@@ -8,7 +8,7 @@ from math import log
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.counting import Cost, counted
 from simulation.process import MemberProcess
 from simulation.world import RingWorld

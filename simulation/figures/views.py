@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.world import Draws
+from map_reduce.testing.simulator.world import Draws
 from simulation.figures.still import StillRing, key_of
 from simulation.figures.table import Table
 

@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.simulated import JobPlan, draw_plan
+from map_reduce.testing.simulator.plan import JobPlan, draw_plan
 from simulation import command
 from simulation.command import Case, Verdict
 from simulation.jobs.mutants import MUTANTS, mutated

@@ -33,8 +33,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.records.paxos import Birth
-from map_reduce.testing import simulated as node
-from map_reduce.testing.simulated import JobPlan, spec_of
+from map_reduce.testing.simulator import node
+from map_reduce.testing.simulator.node import spec_of
+from map_reduce.testing.simulator.plan import JobPlan
 from simulation.jobs.checks import CheckedCluster
 
 RECORDS = 10

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
 
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
 from simulation.judge import Violation

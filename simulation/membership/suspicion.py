@@ -16,8 +16,8 @@ from typing import Any
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import Detector
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
 from simulation.judge import FalseDeath

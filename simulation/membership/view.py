@@ -11,7 +11,7 @@ from itertools import count
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.counting import Cost, counted
 from simulation.figures.still import address_of, key_of
 from simulation.figures.table import Table

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.testing.simulated import Act, ActPlan
-from map_reduce.testing.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import Act, ActPlan
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 
 SPAN_US = 3 * SECOND_US
 """Everything begins within this virtual time."""

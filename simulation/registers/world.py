@@ -30,8 +30,8 @@ from map_reduce.records.paxos import (
 )
 from map_reduce.records.repair import RecordCare
 from map_reduce.records.steps import RecordWish
-from map_reduce.testing.simulated import VirtualDriver
-from map_reduce.testing.world import (
+from map_reduce.testing.simulator.node import VirtualDriver
+from map_reduce.testing.simulator.world import (
     SECOND_US,
     WRITTEN,
     Draws,

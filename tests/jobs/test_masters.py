@@ -33,8 +33,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease
-from map_reduce.testing.simulated import RESULT_TTL_S
-from map_reduce.testing.world import SECOND_US
+from map_reduce.testing.simulator.node import RESULT_TTL_S
+from map_reduce.testing.simulator.world import SECOND_US
 
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 

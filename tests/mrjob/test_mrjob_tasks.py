@@ -11,7 +11,9 @@ import pytest
 from map_reduce.counters import counting
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob import MRJob, tasks
-from map_reduce.mrjob.tasks import Bundles, Combined, Command, Program, SentFiles, whole_task
+from map_reduce.mrjob.commands import Command, SentFiles
+from map_reduce.mrjob.stages import whole_task
+from map_reduce.mrjob.tasks import Bundles, Combined, Program
 
 
 def through(command, lines):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.testing.simulated import draw_plan
+from map_reduce.testing.simulator.plan import draw_plan
 from simulation.jobs.__main__ import main
 from simulation.jobs.mutants import MUTANTS, mutated
 from simulation.jobs.work import carry_out

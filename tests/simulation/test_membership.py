@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import SECOND_US
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import SECOND_US
 from simulation import mutants
 from simulation.membership.__main__ import main
 from simulation.membership.healing import (

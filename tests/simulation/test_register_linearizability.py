@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.testing.chaos import NEVER, Operation, after, explain
+from map_reduce.testing.linearizability import NEVER, Operation, after, explain
 
 
 def op(kind, *arguments, at, result=None):

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulated import shrink
+from map_reduce.testing.simulator.plan import shrink
 from simulation import mutants
 from simulation.__main__ import main
 from simulation.command import Verdict

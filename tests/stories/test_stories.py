@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.testing.simulated import Act
-from map_reduce.testing.world import SECOND_US
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import SECOND_US
 from simulation.plan import Kind, RingPlan, Settings
 from simulation.run import perform_act
 from simulation.world import RingWorld, in_ring_order, state_in_words

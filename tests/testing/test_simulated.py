@@ -14,7 +14,7 @@ from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import mergers
 from map_reduce.execution.shuffle.tables import PackedPairs
 from map_reduce.testing import sequential, simulate
-from map_reduce.testing.simulated import draw_plan
+from map_reduce.testing.simulator.plan import draw_plan
 from simulation.jobs.mutants import mutated
 
 LINES = [f"a b{number % 3} c{number}" for number in range(40)]

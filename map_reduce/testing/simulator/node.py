@@ -38,8 +38,8 @@ J7  If a node was asked to cancel the job, and lives, soon no more attempts begi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -140,7 +140,8 @@ from map_reduce.records.steps import (
     SeeReplicas,
 )
 from map_reduce.server.driver import JobsHere, Round
-from map_reduce.testing.world import (
+from map_reduce.testing.simulator.plan import TROUBLE_S, JobFault, JobPlan
+from map_reduce.testing.simulator.world import (
     SECOND_US,
     TIMEOUT_S,
     AskNodes,
@@ -157,149 +158,7 @@ from map_reduce.transport.peers import AnswerHeard, Outbox
 from map_reduce.tuples import NamedTuple
 from map_reduce.workers.protocol import Assignment, Made, matches
 
-P = TypeVar("P", bound="ActPlan")
-
-
-@dataclass(frozen=True)
-class Act:
-    """One event. ``nodes`` are numbers of nodes; the kind says what each is for."""
-
-    at_us: int
-    kind: str
-    nodes: tuple[int, ...] = ()
-    duration_us: int = 0
-
-    def __str__(self) -> str:
-        nodes = " ".join(map(str, self.nodes))
-        return f"{self.at_us / SECOND_US:8.3f} s: {self.kind} {nodes}{self.lasting}"
-
-    @property
-    def lasting(self) -> str:
-        return f" for {self.duration_us / SECOND_US:g} s" if self.duration_us else ""
-
-
-class ActPlan:
-    """Base of plans: dataclasses with ``acts`` in the order of time."""
-
-    acts: tuple[Any, ...]
-
-    def keeping(self: P, numbers: Iterable[int]) -> P:
-        """Return the plan with only the acts at these positions."""
-        acts = tuple(self.acts[i] for i in sorted(set(numbers)))
-        return replace(self, acts=acts)  # type: ignore[type-var]
-
-
-RUNS_MAX = 400
-
-
-def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
-    """Find a smallest plan that still fails, by leaving out acts (Zeller's ddmin).
-
-    Without some of its faults, a plan draws other delays for the network, so it can fail in another
-    way than the first. Any failure counts.
-
-    Args:
-        fails: returns whether the plan with only these faults fails; with all of them it does.
-
-    Returns:
-        Numbers of faults, none of which can be left out alone, unless the runs are used up.
-    """
-    kept = list(range(acts))
-    parts = 2
-    runs = 0
-    while len(kept) >= 2 and runs < RUNS_MAX:
-        size = -(-len(kept) // parts)
-        for start in range(0, len(kept), size):
-            runs += 1
-            fewer = kept[:start] + kept[start + size :]
-            if fewer and fails(fewer):
-                kept = fewer
-                parts = max(2, parts - 1)
-                break
-        else:
-            if size == 1:
-                break
-            parts = min(len(kept), parts * 2)
-    return kept
-
-
-# ------------------------------------------------------------------ the faults of a job
-
-
-CENT_US = SECOND_US // 100
-TROUBLE_S = 9
-"""After this many seconds all faults are over."""
-
-
-class JobFault(Act):
-    """A fault: crash, vanish (its machine crashes too), pause, cut (off another node) or cancel.
-
-    With "cancel" the node is asked to cancel the job. Node -1 is the master.
-    """
-
-    def __str__(self) -> str:
-        who, *others = ("the master" if node < 0 else f"node {node}" for node in self.nodes)
-        off = "".join(f" off {other}" for other in others)
-        return f"{self.at_us / SECOND_US:6.2f} s: {self.kind} {who}{off}{self.lasting}"
-
-
-@dataclass(frozen=True)
-class JobPlan(ActPlan):
-    """The plan of a run; other random choices are drawn during the run."""
-
-    seed: int
-    calm: bool
-    nodes: int
-    slots: int
-    splits: int
-    submitted: bool  # whether the owner is told of the job; else a holder begins it
-    loss: float
-    doubling: float
-    acts: tuple[JobFault, ...]
-    mixed: bool = False  # the first outputs of some maps are useless to reduce
-    heavy: bool = False  # map attempts give back records that they have not begun
-
-
-def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
-    """Return the plan of a seed. With ``cancels``, some plans cancel the job."""
-    draws = Draws(seed, "job plan")
-    calm = seed % 3 == 0
-    nodes = draws.one_of((3, 5, 5, 5, 6))
-    splits = draws.one_of((1, 2, 4, 7, 12, 20))
-    deaths = (min(nodes, 5) - 1) // 2  # of members of records, which are not replaced here
-    acts: list[JobFault] = []
-    machines = Draws(seed, "job machines")
-    for number in range(draws.within(0, deaths)):
-        at_us = 3 * SECOND_US * number + draws.within(0, 250) * CENT_US  # mostly while it runs
-        node = -1 if calm or draws.chance(0.6) else draws.below(nodes)
-        acts.append(JobFault(at_us, machines.one_of(("crash", "vanish")), (node,)))
-    if not calm:
-        for _ in range(draws.within(0, 5)):
-            at_us = draws.within(0, TROUBLE_S * 100) * CENT_US
-            node = -1 if draws.chance(0.5) else draws.below(nodes)
-            if draws.chance(0.5):
-                acts.append(JobFault(at_us, "pause", (node,), draws.within(2, 60) * 10 * CENT_US))
-            else:
-                lasting_us = draws.within(2, 60) * 10 * CENT_US
-                acts.append(JobFault(at_us, "cut", (node, draws.below(nodes)), lasting_us))
-    cancelling = Draws(seed, "job cancelling")
-    if cancels and cancelling.chance(0.2):
-        at_us = cancelling.within(50, 400) * CENT_US
-        acts.append(JobFault(at_us, "cancel", (cancelling.below(nodes),)))
-    rough = not calm and draws.chance(0.6)
-    return JobPlan(
-        seed,
-        calm,
-        nodes,
-        draws.within(1, 3),
-        splits,
-        draws.chance(0.9),
-        0.05 if rough else 0.0,
-        0.05 if rough else 0.0,
-        tuple(sorted(acts, key=lambda act: act.at_us)),
-        draws.chance(0.25),
-        draws.chance(0.5),
-    )
+T = TypeVar("T")
 
 
 # ------------------------------------------------------------------ the work of attempts
@@ -420,8 +279,6 @@ class UserWork:
 
 # ------------------------------------------------------------------ steps
 
-
-T = TypeVar("T")
 
 TURN_S = 0.001
 """Pause between two checks whether another process's turn is over."""
@@ -571,6 +428,7 @@ def _ask_each(
 
 
 WORK_MS = (40, 900)
+
 SHARE_MS = (20, 200)
 """With heavy records, an attempt gives back its remaining records after this time."""
 
@@ -945,6 +803,7 @@ class SimulatedPost:
 
 
 PATIENCE_S = 60.0
+
 CANCEL_S_MAX = 1.5
 """After this time the master knows that the job must end, if no fault happens."""
 
@@ -952,6 +811,7 @@ RECOVERY_S = 8.0
 """After this time another master is at work, after any fault."""
 
 LATENCY_US = (1_000, 30_000)
+
 NOTICED_S = 1.5
 """After this time the other nodes' lists no longer contain a dead node."""
 

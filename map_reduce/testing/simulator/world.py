@@ -18,7 +18,7 @@ generators that yield a request, and are sent the answer or thrown a ClusterErro
     Sleep      let time pass
 
 ``translated`` (``transport/__init__.py``) makes a process of the steps of a node's loops: other
-processes, such as those of ``simulated.py``, carry out what the steps ask for. A process ends with
+processes, such as those of ``node.py``, carry out what the steps ask for. A process ends with
 its host; while the host is paused, all its events wait. This module does not know what the hosts
 run: a ring, blocks, records or jobs.
 """
