@@ -3,7 +3,7 @@
     python benchmarks/under_attack.py [--rounds 5] [--certificates] [--waiting] [--apart]
 
 The rings have three processes with one worker each; the job computes for about 1.5 s. The attacks
-are those of ``tests/attacks.py``, from another process. If it uses the same processors, its own
+are those of ``tests/support/attacks.py``, from another process. If it uses the same processors, its own
 computing also slows the job down, so the ratio is an upper bound. With ``--apart`` the ring has one
 processor and the attackers have another, as if they used another machine: then the loss is the
 nodes' work to reject the attacks. Each round prints both times, and at the end there are the ratios
@@ -35,7 +35,7 @@ from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.wire import Role
 
-TESTS = Path(__file__).parents[1] / "tests"
+TESTS = Path(__file__).parents[1] / "tests" / "support"
 ITEMS = 120
 WAIT_S = 300.0
 

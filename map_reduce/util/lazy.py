@@ -8,7 +8,7 @@ small jobs need, such as the reading of files, is named like this at the top of 
     else:
         text = Late("map_reduce.client.inputs.file_splits")
 
-``tests/test_start.py`` holds what a small job imports.
+``tests/project/test_start.py`` holds what a small job imports.
 """
 
 from __future__ import annotations

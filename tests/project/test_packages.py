@@ -16,7 +16,7 @@ import pytest
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 LEFT_BEHIND = shutil.ignore_patterns(
     *(".git", ".gitignore", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.pyc", "*.so"),
     *("*.egg-info", "build", "dist"),
@@ -80,7 +80,7 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_tests_run_in_a_source_archive(source: Path) -> None:
     """It has every file of the clone; here those tests run that read most of them."""
-    tests = ("tests/test_tidy.py", "tests/simulation/test_simulated_disk.py")
+    tests = ("tests/project/test_tidy.py", "tests/simulation/test_simulated_disk.py")
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests],
         cwd=source,

@@ -19,7 +19,7 @@ from map_reduce.messages import timeouts
 from map_reduce.messages.base import ClientRequest, Message, NodeRequest, Response
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "map_reduce"
 MODULES = sorted([*PACKAGE.rglob("*.py"), *(ROOT / "simulation").rglob("*.py")])
 TEXTS = sorted(
@@ -29,99 +29,37 @@ TEXTS = sorted(
     if path.is_file() and "__pycache__" not in path.parts
 ) + sorted(ROOT.glob("*.md"))
 
-EVERYWHERE = {
-    "environment",
-    "errors",
-    "frozen",
-    "late",
-    "liveness",
-    "_version",
-    "map_reduce",
-    "redaction",
-    "tuples",
-}
-LAYERS = {
-    "environment": set(),
-    "errors": set(),
-    "frozen": set(),
-    "late": set(),
-    "liveness": set(),
-    "_version": set(),
-    "redaction": set(),
-    "tuples": set(),
-    "pickling": {"machine", "kernel"},
-    "ordering": {"kernel"},
-    "folders": set(),
-    "kernel": set(),
-    "machine": set(),
-    "web_server": set(),
-    "files": set(),
-    "flags": set(),
-    "formats": {"columns"},
-    "columns": {"formats", "arrays"},
-    "arrays": set(),
-    "maps": set(),
-    "reducers": {"ordering"},
-    "job": {"files", "formats", "reducers"},
-    "messages": set(),
-    "counters": {"messages"},
-    "inputs": {"messages", "kernel", "formats", "counters"},
-    "transport": {"messages"},
-    "ring": {"transport", "messages"},
-    "blocks": {"ring", "transport", "messages", "folders"},
-    "records": {"ring", "transport", "messages", "folders"},
-    "workers": {
-        *("messages", "inputs", "counters", "kernel", "machine"),
-        *("job", "formats", "maps", "reducers", "ordering", "pickling"),
-        *("columns", "folders"),
-    },
-    "jobs": {"workers", "records", "blocks", "ring", "transport", "messages", "folders"},
-    "server": {
-        *("jobs", "workers", "records", "blocks", "ring", "transport", "messages"),
-        *("folders", "job", "machine", "web_server"),
-    },
-    "client": {
-        *("server", "jobs", "records", "blocks", "ring", "transport", "messages"),
-        *("inputs", "job", "formats", "maps", "reducers", "ordering"),
-        *("pickling", "kernel", "dashboard", "counters", "machine", "folders"),
-        *("arrays", "columns", "engines", "files"),
-    },
-    "dashboard": {"web_server"},
-    "engines": {"server", "workers", "messages", "folders"},
-    "testing": {
-        *("client", "server", "jobs", "workers", "records", "blocks", "ring", "transport"),
-        *("messages", "counters", "job", "ordering", "folders", "files", "flags"),
-    },
-    "mrjob": {"client", "server", "inputs", "counters", "job"},
-    "simulation": {
-        *("testing", "server", "jobs", "records", "blocks", "ring", "transport", "messages"),
-    },
-    "certs": {"transport", "messages"},
-    "cli": {
-        *("mrjob", "client", "server", "certs", "transport", "messages"),
-        *("job", "files", "formats", "flags"),
-    },
-    "__main__": {"cli"},
-    "__init__": {"client", "files", "job", "counters", "maps", "reducers", "inputs"},
-}
-"""What each package may import besides itself and EVERYWHERE. ``simulation`` is not installed."""
+LAYERS = [
+    {"_version", "errors"},
+    {"util"},
+    {"messages", "writers", "files", "maps", "reducers"},
+    {"job", "counters", "pickling"},
+    {"readers", "transport"},
+    {"ring", "shipping", "execution"},
+    {"blocks", "records", "workers"},
+    {"jobs"},
+    {"server"},
+    {"session"},
+    {"engines"},
+    {"client"},
+    {"mrjob", "testing"},
+    {"cli", "simulation"},
+    {"__init__", "__main__"},
+]
+"""A package can import only from the layers before its own. ``simulation`` is not installed."""
+
+PUBLIC_MODULES = {"counters", "errors", "files", "job", "maps"}
 
 PURE = ("messages", "ring", "blocks", "records", "jobs")
-DRIVERS = {
-    *("blocks/repair.py", "blocks/service.py", "blocks/store.py"),
-    *(
-        "jobs/executor/executor.py",
-        "jobs/executor/fetch.py",
-        "jobs/history.py",
-        "jobs/master/long_poll.py",
-    ),
-    *("jobs/master/master.py", "jobs/master/registry.py", "jobs/steps.py"),
-    *("messages/base.py",),
+DRIVERS = (
+    *("blocks/repair.py", "blocks/service.py", "blocks/store"),
+    *("jobs/executor/", "jobs/history", "jobs/master/"),
+    *("messages/base.py", "messages/local_files.py"),
     *("records/repair.py", "records/disk.py", "records/service.py"),
     *("ring/service.py",),
-}
-"""What decides is pure, so that the simulators can run it. These modules carry it out: they alone
-know threads, clocks and files."""
+)
+"""The code that decides is pure, so that the simulators can run it. Only the modules whose paths
+begin like this know threads, clocks and files."""
 
 IMPURE = {
     *("Pyro4", "asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os"),
@@ -198,36 +136,23 @@ def all_imports(path: Path) -> list[str]:
     return [name for node in nodes_of(path) for name in imports(node, path)]
 
 
-def imports_on_import(path: Path) -> set[str]:
-    """Those that importing the module carries out."""
-    found: set[str] = set()
-    todo: list[ast.AST] = [tree_of(path)]
-    while todo:
-        for node in ast.iter_child_nodes(todo.pop()):
-            found.update(imports(node, path))
-            if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
-                todo += node.orelse
-            elif not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-                todo.append(node)
-    return found
-
-
 # ------------------------------------------------------------------ what imports what
 
 
-def test_every_layer_has_its_arrows():
-    assert {layer_of(path) for path in MODULES} <= set(LAYERS)
+def test_only_public_modules_are_at_the_top():
+    names = {path.stem for path in PACKAGE.glob("*.py") if not path.name.startswith("_")}
+    assert names == PUBLIC_MODULES
 
 
-def test_arrows_between_layers():
+def test_packages_import_only_from_lower_layers():
+    height = {package: number for number, layer in enumerate(LAYERS) for package in layer}
     wrong = []
     for path in MODULES:
-        layer = layer_of(path)
-        allowed = LAYERS.get(layer, set()) | EVERYWHERE | {layer}
-        for name in all_imports(path):
+        own = layer_of(path)
+        for name in set(all_imports(path)) & KNOWN:
             root, *below = name.split(".")
-            target = below[0] if root == "map_reduce" and below else root
-            if root in ("map_reduce", "simulation") and target not in allowed:
+            target = [*below, "__init__"][0] if root == "map_reduce" else root
+            if target != own and height[target] >= height[own]:
                 wrong.append(f"{name_of(path)} imports {name}")
     assert not wrong, "\n".join(wrong)
 
@@ -235,7 +160,7 @@ def test_arrows_between_layers():
 def test_pure_modules_use_no_clocks_threads_or_files():
     wrong = []
     for path in MODULES:
-        if layer_of(path) in PURE and name_of(path) not in DRIVERS:
+        if layer_of(path) in PURE and not name_of(path).startswith(DRIVERS):
             found = {name.split(".")[0] for name in all_imports(path)} & IMPURE
             found |= called_names(path) & IMPURE_CALLS
             wrong += [f"{name_of(path)} uses {name}" for name in sorted(found)]
@@ -243,7 +168,8 @@ def test_pure_modules_use_no_clocks_threads_or_files():
 
 
 def test_the_drivers_are_there():
-    assert {name_of(path) for path in MODULES} >= DRIVERS
+    names = [name_of(path) for path in MODULES]
+    assert [start for start in DRIVERS if not any(name.startswith(start) for name in names)] == []
 
 
 def called_names(path: Path) -> set[str]:
@@ -265,8 +191,9 @@ def test_pyro4_is_known_to_the_transport_alone():
 
 
 def test_no_modules_import_each_other():
+    """Imports inside functions and under TYPE_CHECKING count, too."""
     edges = {
-        module_of(path): (imports_on_import(path) & KNOWN) - {module_of(path)} for path in MODULES
+        module_of(path): (set(all_imports(path)) & KNOWN) - {module_of(path)} for path in MODULES
     }
     finished: set[str] = set()
 
@@ -293,7 +220,7 @@ def test_the_times_until_a_node_is_given_up_are_in_one_module():
     found = [
         f"{name_of(path)}: {line}"
         for path in MODULES
-        if layer_of(path) not in ("liveness", "simulation", "testing")
+        if not name_of(path).startswith(("messages/timeouts.py", "simulation/", "testing/"))
         for line in path.read_text(encoding="utf-8").splitlines()
         if time.match(line)
     ]
@@ -320,6 +247,12 @@ def test_no_two_types_share_a_name():
             for name in names_of_types(node):
                 places.setdefault(name, []).append(f"{name_of(path)}:{node.lineno}")
     assert {name: found for name, found in places.items() if len(found) > 1} == {}
+
+
+def test_no_module_has_divider_lines():
+    """A line of dashes marks the place where a module has to be split."""
+    divider = re.compile(r"^# -{8,}", re.MULTILINE)
+    assert [name_of(path) for path in MODULES if divider.search(path.read_text("utf-8"))] == []
 
 
 def test_no_global_is_assigned_to_by_a_function():
@@ -488,7 +421,6 @@ def test_the_checks_see_what_they_are_for(tmp_path):
     module = tmp_path / "m.py"
     module.write_text(source)
     assert all_imports(module) == ["a.b", "c", "e"]
-    assert imports_on_import(module) == {"a.b", "c"}
     module = tmp_path / "n.py"
     module.write_text("class A:\n    x: int\nclass B:\n    def m(self):\n        pass\n")
     assert list(undescribed(tree_of(module).body, methods=True)) == ["B", "B.m"]
@@ -514,7 +446,7 @@ def test_benchmarks_measure_the_installed_package():
     """The source in a clone lacks the compiled part, unless it was installed in place."""
     found = [
         path.name
-        for path in (ROOT / "benchmarks").glob("*.py")
+        for path in (ROOT / "benchmarks").rglob("*.py")
         if re.search(r'sys\.path\b|"-m", "map_reduce"', path.read_text(encoding="utf-8"))
     ]
     assert not found

@@ -1,6 +1,6 @@
 """What somebody does to a ring who can reach its ports and belongs to nobody's cluster.
 
-    python tests/attacks.py MARKER HOST:PORT... [--certs FOLDER]
+    python tests/support/attacks.py MARKER HOST:PORT... [--certs FOLDER]
 
 Every attack that worked on Pyro4 as it comes, one after another and over again on each of the
 ports, by several threads, until standard input ends; then prints how often each was made. What

@@ -15,7 +15,7 @@ from map_reduce.cli.entry_point import _parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.serve import stop_s_max
 
-FOLDER = Path(__file__).parent.parent / "deploy"
+FOLDER = Path(__file__).parents[2] / "deploy"
 OTHER_VARIABLES = {"POD_NAME", "MR_LOG_FORMAT", "MR_LOG_LEVEL"}
 SETTINGS = {
     setting.metadata["variable"]

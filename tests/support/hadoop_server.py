@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
-JARS = Path(__file__).resolve().parent.parent / ".venv-state" / "hadoop"
+JARS = Path(__file__).resolve().parents[2] / ".venv-state" / "hadoop"
 JERSEY = [
     Path("/usr/share/java") / f"{name}.jar"
     for name in ("jersey1-core", "jersey1-server", "jersey1-servlet", "jsr311-api")

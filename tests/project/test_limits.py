@@ -55,7 +55,7 @@ from map_reduce.transport import wire
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import ConnectionLimits
 
-PAGE = Path(__file__).parents[1] / "docs/limits.md"
+PAGE = Path(__file__).parents[2] / "docs/limits.md"
 ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| ", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
 TRANSPORT = inspect.signature(PyroTransport).parameters
 
