@@ -43,11 +43,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from map_reduce.errors import CounterError, MapReduceError, UserCodeError, shown
 from map_reduce.messages.work import COUNT_MAX, COUNTERS_MAX
-from map_reduce.tuples import NamedTuple
 
 NAME_CHARACTERS_MAX = 100
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from map_reduce.errors import ConfigError, InputTypeError
-from map_reduce.frozen import dataclass, field
 from map_reduce.util.redaction import redact_argument
 
 __all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]

@@ -7,6 +7,7 @@ import itertools
 import operator
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from map_reduce.errors import (
     ClusterError,
@@ -38,7 +39,6 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Ask, Procedure
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ an arc's copies
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
 from map_reduce.errors import (
@@ -24,7 +25,6 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Ask, Procedure
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ from outside the ring
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import groupby, islice
+from typing import NamedTuple
 
 from map_reduce.blocks.anti_entropy import (
     JOBS_MAX,
@@ -60,7 +61,6 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of, in_arc
 from map_reduce.ring.lookup import lookup, replica_group
 from map_reduce.transport import Ask, Procedure, translated
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Find blocks that a member holds outside their replica group, and hand over blocks on leaving.

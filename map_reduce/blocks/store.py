@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -28,7 +28,6 @@ from map_reduce.messages.identifiers import (
     new_digest,
 )
 from map_reduce.messages.names import NamesByJob
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
 from map_reduce.util.lazy import Log
 

@@ -35,7 +35,7 @@ The result can be slightly out of date, since blocks come and go.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -67,7 +67,6 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.ring.lookup import majority, replica_group
 from map_reduce.transport import Ask, refusal
-from map_reduce.tuples import NamedTuple
 
 T = TypeVar("T")
 

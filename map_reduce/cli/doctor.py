@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
@@ -24,7 +25,6 @@ from map_reduce.server.discovery import credentials, find_cluster
 from map_reduce.server.health import ADVICE
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.wire import WARN_DAYS, Role
-from map_reduce.tuples import NamedTuple
 from map_reduce.util import native
 from map_reduce.util.fs import folder_inside, make_private
 from map_reduce.util.machine import memory_bytes

@@ -18,11 +18,10 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus, Progress
-from map_reduce.tuples import NamedTuple
 
 MAP_SHARE = 0.75
 """The share of a job's work that counts as done when all map tasks are done."""

@@ -472,7 +472,8 @@ def _embed(slots: int | None) -> tuple[Access, int]:
         from map_reduce.util.machine import not_collecting
 
         with not_collecting():  # most of it is imports, while workers start
-            from map_reduce.frozen import replace
+            from dataclasses import replace
+
             from map_reduce.server.configs import ClusterConfig, NodeConfig
 
             config = NodeConfig.from_environment()

@@ -29,7 +29,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -77,7 +77,6 @@ from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access, Hearing
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.modules import digest_of_imports, slow_imports
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:

@@ -19,9 +19,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from typing import Any, Protocol
-
-from map_reduce.tuples import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 EngineFunction = Callable[[bytes, Sequence[bytes]], tuple[bytes, bytes]]
 

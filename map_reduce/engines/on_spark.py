@@ -18,14 +18,13 @@ import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
 from map_reduce.engines import EngineCall, EngineFunction, Returned
 from map_reduce.errors import ClusterError, NoNodeError
-from map_reduce.tuples import NamedTuple
 
 PER_SLOT = 8
 """Calls sent at a time. Few Spark jobs are best, as each reads all data that it cuts."""

@@ -25,7 +25,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -53,7 +53,6 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import Elsewhere, Workplace
 from map_reduce.session.cluster import Access
 from map_reduce.session.embedded import embed_with
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import Scratch
 from map_reduce.workers.protocol import Assignment, matches
 

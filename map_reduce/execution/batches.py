@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from operator import length_hint
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
@@ -29,7 +29,6 @@ from map_reduce.readers.frames import RowsWithBadRecords
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.lines import Lines, PieceAt
 from map_reduce.readers.split_reader import files_of, lines_before, texts_of
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 
 

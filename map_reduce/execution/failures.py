@@ -25,7 +25,7 @@ import sys
 from collections.abc import Iterator
 from traceback import clear_frames
 from types import FrameType, NoneType, TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce import errors
 from map_reduce.errors import (
@@ -41,7 +41,6 @@ from map_reduce.errors import (
 from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, Suspect
 from map_reduce.pickling import HERE, PROTOCOL
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.lazy import Late
 from map_reduce.util.redaction import redact

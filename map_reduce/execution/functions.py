@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, NamedTuple
 
 from map_reduce import reducers
 from map_reduce.counters import Begun, PerTask, PlainSum, nothing_more
@@ -19,7 +19,6 @@ from map_reduce.execution.shuffle.disk_list import Values
 from map_reduce.execution.shuffle.serialization import load, read_iterator
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
 from map_reduce.writers.text import line_of, split_format
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from operator import length_hint
+from typing import NamedTuple
 
 from map_reduce.counters import Tell
 from map_reduce.execution.work_stealing import LOOK_AFTER_S, Extent
 from map_reduce.messages.work import Rest
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # The progress of an attempt, measured at no cost to its inner loops.

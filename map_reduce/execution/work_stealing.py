@@ -8,14 +8,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import length_hint
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import Pace
 from map_reduce.messages.work import (
     Rest,
 )
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Tracks which records of its split an attempt maps, and gives some back for other attempts.

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -55,7 +55,6 @@ from map_reduce.records.lease import Lease
 from map_reduce.transport import Ask, Procedure
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import has_started
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 from map_reduce.util.redaction import redact, redact_links
 

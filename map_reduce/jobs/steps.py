@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping
 from enum import Enum
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
@@ -37,7 +37,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.steps import RecordWish
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

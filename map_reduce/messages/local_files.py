@@ -1,8 +1,7 @@
 """Describes the local files that hold the input of an attempt."""
 
 from pathlib import Path
-
-from map_reduce.tuples import NamedTuple
+from typing import NamedTuple
 
 SMALL_BYTES_MAX = 64 << 10
 """The limit for a small map output."""

@@ -16,14 +16,13 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from map_reduce.client.inputs.kinds import local_path
 from map_reduce.counters import counter
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.util import expand_path
 from map_reduce.readers.storage.local import is_address
-from map_reduce.tuples import NamedTuple
 
 UNPACKED = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gztar", ".jar": "zip"}
 UNPACKED |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}

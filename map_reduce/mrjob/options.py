@@ -23,11 +23,10 @@ import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.util import expand_path
-from map_reduce.tuples import NamedTuple
 
 EMBEDDED = ("inline", "local")
 CLUSTERS = ("hadoop", "emr", "dataproc", "spark")

@@ -6,12 +6,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from map_reduce.mrjob.commands import Command
 from map_reduce.mrjob.protocol import TAB, TextValueProtocol
 from map_reduce.mrjob.step import MRStep
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ stages
 

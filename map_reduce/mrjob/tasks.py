@@ -31,7 +31,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from map_reduce.counters import Begun, PerTask, beginning, origin
 from map_reduce.mrjob.commands import SentFiles, SetupCommands, enter
@@ -57,7 +57,6 @@ from map_reduce.mrjob.stages import (
 )
 from map_reduce.mrjob.step import MRStep
 from map_reduce.readers.storage.local import is_address
-from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from map_reduce.mrjob.job import MRJob

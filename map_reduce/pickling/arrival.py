@@ -32,11 +32,10 @@ import sys
 import types
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.pickling import changes, markers, process_settings, rebuild
 from map_reduce.pickling.rebuild import HERE, Problem
-from map_reduce.tuples import NamedTuple
 from map_reduce.util import environment
 from map_reduce.util.lazy import Late
 

@@ -45,10 +45,9 @@ import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce import errors
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``

@@ -22,10 +22,9 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.pickling import objects
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``

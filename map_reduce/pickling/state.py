@@ -18,12 +18,11 @@ import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.pickling import PROTOCOL, objects
 from map_reduce.pickling.introspection import place_of
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.tuples import NamedTuple
 
 MODULE, CLASS, FUNCTION, DISPATCHER, CELL, INSTANCE, MAPPING, COLLECTION = range(8)
 """Forms of nodes whose object is changed in place."""

@@ -16,14 +16,13 @@ import json
 import uuid
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
-from map_reduce.tuples import NamedTuple
 
 Converter = Callable[[Any], Any]
 """Returns the Python value of a scalar of pyarrow."""

@@ -14,11 +14,10 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.work import Rows
-from map_reduce.tuples import NamedTuple
 
 SEPARATORS = ",;\t|"
 SAMPLE_ROWS = 200

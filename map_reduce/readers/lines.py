@@ -20,7 +20,7 @@ import codecs
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -31,7 +31,6 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.messages.work import Rows, TextFormat
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.native import count_line_ends, lines_of, split_lines
 
 # ------------------------------------------------------------------ line ends in each encoding

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import chain
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -24,7 +24,6 @@ from map_reduce.readers.kinds import begin, kind_of
 from map_reduce.readers.lines import LOOK_BYTES, LineEnds, Lines, PieceAt, line_ends
 from map_reduce.readers.storage.compression import Stream, packing_of, unpacked
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable
-from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.remote import StoreFile

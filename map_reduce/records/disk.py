@@ -23,6 +23,7 @@ import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from struct import Struct
+from typing import NamedTuple
 
 import msgspec
 
@@ -30,7 +31,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.records.paxos import Held
 from map_reduce.records.service import new_identity
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import File, Folder, OsFolder, cannot_keep
 
 log = logging.getLogger(__name__)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import Message, names
@@ -16,7 +17,6 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.records.paxos import Held
 from map_reduce.ring.lookup import majority
 from map_reduce.transport import Ask, Procedure
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ from outside the ring
 

@@ -81,7 +81,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -104,7 +104,6 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Address, Member, sha256
 from map_reduce.messages.names import NamesByJob
-from map_reduce.tuples import NamedTuple
 
 T = TypeVar("T")
 

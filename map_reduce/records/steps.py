@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from map_reduce.messages.blocks import (
     Config,
@@ -12,7 +12,6 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import Record
-from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from map_reduce.records.service import Records

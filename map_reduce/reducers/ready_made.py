@@ -8,10 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from numbers import Integral, Real
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.ordering import PLAIN, IncomparableError, by_rank, in_order, is_nan, is_nothing
 
 if TYPE_CHECKING:

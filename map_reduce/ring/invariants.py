@@ -29,12 +29,12 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Neighbours, Place
 from map_reduce.messages.identifiers import RING_BITS, Address, Member, between, distance
 from map_reduce.transport import Ask, Procedure
-from map_reduce.tuples import NamedTuple
 
 RingStates = Mapping[Member, Neighbours]
 """What each live and joined member knows of its place."""

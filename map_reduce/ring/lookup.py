@@ -53,6 +53,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from map_reduce.errors import ClusterError, Refused, Unreachable
 from map_reduce.messages import (
@@ -78,7 +79,6 @@ from map_reduce.messages.identifiers import (
     in_arc,
 )
 from map_reduce.transport import Ask, Procedure
-from map_reduce.tuples import NamedTuple
 
 ASKS_MAX = 64
 """Members asked in one lookup. A ring of 65536 needs about eight."""

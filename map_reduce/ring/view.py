@@ -34,7 +34,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -51,7 +51,6 @@ from map_reduce.messages.timeouts import (
     SILENT_AFTER_S,
     UNCONFIRMED_FACTOR,
 )
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Decide which members are suspected and which are dead.

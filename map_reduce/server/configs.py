@@ -11,11 +11,11 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
 from map_reduce.errors import ConfigError
-from map_reduce.frozen import dataclass, field, fields
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTER_S, SILENT_AFTER_S
 from map_reduce.util import machine
@@ -75,6 +75,7 @@ def crowding(slots: int) -> str:
 Config = TypeVar("Config", bound="_Settings")
 
 
+@dataclass(frozen=True)
 class _Settings:
     @classmethod
     def from_environment(cls: type[Config], environ: Mapping[str, str] = os.environ) -> Config:

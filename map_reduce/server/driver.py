@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.jobs.executor.executor import Attempts
@@ -44,7 +44,6 @@ from map_reduce.records.service import Parallel, Records
 from map_reduce.records.steps import grant
 from map_reduce.transport.peers import Peers, answer_each, perform
 from map_reduce.transport.threads import Threads
-from map_reduce.tuples import NamedTuple
 
 T = TypeVar("T")
 

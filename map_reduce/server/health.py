@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,7 +26,6 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.service import OwnReplica
 from map_reduce.transport.threads import Loop
 from map_reduce.transport.wire import WARN_DAYS
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
 

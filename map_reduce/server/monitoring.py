@@ -22,13 +22,12 @@ from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.health import Vitals
 from map_reduce.transport.threads import Threads
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)

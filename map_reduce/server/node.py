@@ -29,6 +29,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -52,7 +53,6 @@ from map_reduce.errors import (
     NoNodeError,
     Refused,
 )
-from map_reduce.frozen import replace
 from map_reduce.jobs.executor.executor import Attempts
 from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_outputs
 from map_reduce.jobs.executor.output import TaskOutputs, WorkDone

@@ -7,10 +7,9 @@ does its other imports while that process starts.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.fs import Scratch, make_private
 from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
 from map_reduce.workers.pool.spawner import Births

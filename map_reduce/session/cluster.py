@@ -13,13 +13,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce._version import PYTHON
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.errors import ClusterError, NoNodeError, Unreachable
-from map_reduce.frozen import fields
 from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S

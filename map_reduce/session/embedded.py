@@ -45,7 +45,8 @@ def embed(cluster: ClusterConfig, config: NodeConfig, begun: Beginning | None = 
     Raises:
         ConfigError: a setting cannot be used.
     """
-    from map_reduce.frozen import replace  # late: see the module's docstring
+    from dataclasses import replace  # late: see the module's docstring
+
     from map_reduce.server.worker_pool import prepare, workplace
 
     config = replace(config, host=HOST, port=PORT)
@@ -59,7 +60,7 @@ def embed(cluster: ClusterConfig, config: NodeConfig, begun: Beginning | None = 
 
 def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -> Access:
     """Start a node in this process whose workers are elsewhere; the node closes them."""
-    from map_reduce.frozen import replace
+    from dataclasses import replace
 
     config = replace(config, host=HOST, port=PORT)
     return _access(cluster, config, lambda: workers)

@@ -12,14 +12,13 @@ import sys
 import threading
 import types
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.pickling.arrival import FUTURE_FLAGS
 from map_reduce.pickling.objects import (
     MAINS,
     is_own,
 )
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.machine import frame_of
 
 _OPTIMIZED = 1  # ``inspect.CO_OPTIMIZED``: the code of a function

@@ -15,7 +15,7 @@ import types
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling import STREAM_PATHS
@@ -41,7 +41,6 @@ from map_reduce.shipping.bytecode import (
     texts_in,
 )
 from map_reduce.shipping.monkeypatches import added_builtins, kinds_of_frames
-from map_reduce.tuples import NamedTuple
 from map_reduce.util import environment
 
 

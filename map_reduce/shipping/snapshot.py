@@ -13,7 +13,7 @@ import sys
 import types
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from map_reduce.pickling import markers, objects, state, unsent
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
@@ -24,7 +24,6 @@ from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replac
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
 from map_reduce.shipping.bytecode import inner_code
 from map_reduce.shipping.modules import names_in
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``

@@ -32,6 +32,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from map_reduce.client.cluster.ring_report import RingReport, report_text
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
@@ -43,7 +44,6 @@ from map_reduce.session.cluster import Access
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.linearizability import NEVER, Operation, explain
 from map_reduce.transport.peers import perform
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import lasting
@@ -23,7 +23,6 @@ from map_reduce.client.inputs.table_warnings import warn_of_odd_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import batches_of, origin_of
 from map_reduce.messages import BlockRef, BlockText, Split
-from map_reduce.tuples import NamedTuple
 
 
 class InputRecord(NamedTuple):

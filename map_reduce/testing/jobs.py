@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.kinds import FileInput, as_several, read_input
 from map_reduce.counters import Origin, counting, telling
@@ -46,7 +46,6 @@ from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.testing.simulator.node import JobVerdict, UserWork, carry_out
 from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.ordering import in_order
 
 

@@ -19,6 +19,7 @@ import secrets
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce.errors import ConfigError
 from map_reduce.transport.credentials import (
@@ -29,7 +30,6 @@ from map_reduce.transport.credentials import (
     check_file,
 )
 from map_reduce.transport.wire import Role
-from map_reduce.tuples import NamedTuple
 
 try:
     from cryptography import x509

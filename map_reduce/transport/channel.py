@@ -33,7 +33,7 @@ import time
 import zlib
 from collections import OrderedDict
 from collections.abc import Container
-from typing import Any
+from typing import Any, NamedTuple
 
 from Pyro4 import errors as pyro_errors
 from Pyro4 import message
@@ -41,7 +41,6 @@ from Pyro4 import message
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.wire import MESSAGE_BYTES_MAX
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Compress (deflate) bulk frames if the network is slow.

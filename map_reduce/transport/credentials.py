@@ -34,7 +34,7 @@ import stat
 import threading
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from Pyro4 import message
 
@@ -49,7 +49,6 @@ from map_reduce.transport.channel import (
     read_greeting,
 )
 from map_reduce.transport.wire import WARN_DAYS, Caller, Role, plain_host
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger("map_reduce.transport")
 AUTHORITIES_NAME = "authorities.pem"

@@ -28,7 +28,7 @@ from collections.abc import Callable, Generator, Hashable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from types import FrameType
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -44,7 +44,6 @@ from map_reduce.messages import BULK, HELD, Answer, Answers, Message, No, Reques
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Clock, Handler, Posted, Transport, refusal
 from map_reduce.transport.threads import Threads, run_guarded
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 
 A = TypeVar("A", bound=Message)

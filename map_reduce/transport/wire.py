@@ -26,7 +26,7 @@ import logging
 from collections.abc import Callable
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
@@ -50,7 +50,6 @@ from map_reduce.messages import (
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member
 from map_reduce.transport import Handler, Hold, ToHold
-from map_reduce.tuples import NamedTuple
 
 log = logging.getLogger("map_reduce.transport")
 

@@ -6,6 +6,7 @@ import mmap
 import os
 import traceback
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce.errors import (
     JobError,
@@ -17,7 +18,6 @@ from map_reduce.errors import (
 from map_reduce.execution.failures import failed_with, let_go, memory_advice, on, said, sendable
 from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, StartAttempt, Suspect
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ attempts that did not end
 

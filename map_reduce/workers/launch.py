@@ -14,9 +14,8 @@ import signal
 import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.machine import allow_open_files
 
 # ----------------------------------------------------------------------

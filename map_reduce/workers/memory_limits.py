@@ -12,9 +12,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.machine import (
     STATM,
     MemoryRoom,

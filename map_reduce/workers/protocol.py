@@ -8,7 +8,7 @@ import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Generic, Protocol, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -26,7 +26,6 @@ from map_reduce.messages.work import (
     StartAttempt,
     WrittenLine,
 )
-from map_reduce.tuples import NamedTuple
 from map_reduce.workers.sockets import Socket
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.blocks.health import ArcHealth, Health, health
 from map_reduce.client.cluster.jobs import latest_of, lines_of, short
@@ -34,7 +34,6 @@ from map_reduce.server.discovery import find_cluster
 from map_reduce.server.health import ADVICE
 from map_reduce.session.cluster import Access
 from map_reduce.transport.peers import perform
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Describe a ring from outside: its members, its problems, and its copies.

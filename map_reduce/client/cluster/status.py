@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce.errors import (
     ClusterError,
@@ -27,7 +28,6 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.discovery import find_cluster, remove_cluster_file
 from map_reduce.session.cluster import Access, connect_found
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import cluster_file_path
 
 STOP_S_MAX = 30.0

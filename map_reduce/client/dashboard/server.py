@@ -23,11 +23,10 @@ from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib import resources
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 from map_reduce.errors import ClusterError, MapReduceError
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.web_server import WebServer
 
 # All addresses are relative, and all requests are plain and answered at once. So a proxy can

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from itertools import groupby
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 from map_reduce.client.cluster.jobs import printable
 from map_reduce.client.cluster.poller import JobSource
@@ -33,7 +33,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.session.cluster import Access
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

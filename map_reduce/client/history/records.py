@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -52,7 +52,6 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder
 from map_reduce.util.redaction import redact_links
 

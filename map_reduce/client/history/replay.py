@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import (
     ConfigError,
@@ -25,7 +25,6 @@ from map_reduce.messages import (
 from map_reduce.pickling import HERE
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.environment import state_folder
 from map_reduce.util.fs import make_private
 from map_reduce.util.redaction import mask_arguments

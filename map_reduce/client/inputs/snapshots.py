@@ -22,11 +22,10 @@ import pickle
 import types
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import InputTypeError
 from map_reduce.pickling.objects import is_read
-from map_reduce.tuples import NamedTuple
 
 WATCHED = 16
 """The first items are compared with their copies: as many as the smallest chunk has."""

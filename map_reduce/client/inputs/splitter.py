@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.item_splits import FEW_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
@@ -26,7 +26,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Access
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:

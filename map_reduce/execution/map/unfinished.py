@@ -14,7 +14,7 @@ import zlib
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import BadPairError
 from map_reduce.execution.failures import Stopped, shown
@@ -27,7 +27,6 @@ from map_reduce.execution.shuffle.references import (
     positions_with,
 )
 from map_reduce.execution.shuffle.serialization import dumps_unread
-from map_reduce.tuples import NamedTuple
 
 PAIRS_PER_OBJECT_MAX = 4
 """Keeping this many pairs for each object that user code holds adds little to its own memory."""

@@ -39,13 +39,12 @@ from functools import lru_cache
 from itertools import accumulate, chain, pairwise
 from numbers import Real
 from operator import is_
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import BadKeyError, MapReduceError
 from map_reduce.execution.failures import Stopped, frames_of, shown
 from map_reduce.pickling.markers import token_of
 from map_reduce.pickling.objects import is_own
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.native import compiled, kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool))

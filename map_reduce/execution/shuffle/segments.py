@@ -23,14 +23,13 @@ import functools
 import struct
 import zlib
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import (
     BlockCorruptError,
 )
 from map_reduce.execution.shuffle.keys import fingerprint_of
 from map_reduce.execution.shuffle.serialization import dump_lists, load
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.native import compiled
 
 MAGIC, ADDED = b"MRs1", b"MRs+"

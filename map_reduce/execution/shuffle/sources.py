@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce.errors import (
     BlockCorruptError,
@@ -15,7 +16,6 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.shuffle.segments import HEADER, Header, Segment, decoded, header_of
 from map_reduce.messages.local_files import LocalSource
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # The segments that one reduce task reads, by partition.

@@ -6,6 +6,7 @@ import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,7 +19,6 @@ from map_reduce.messages import (
     TaskOutput,
     WrittenLine,
 )
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ carrying attempts out
 

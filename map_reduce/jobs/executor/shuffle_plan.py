@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from map_reduce.errors import (
     ProtocolError,
@@ -15,7 +16,6 @@ from map_reduce.messages import (
     Source,
 )
 from map_reduce.messages.identifiers import PIECE_BYTES, Address
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # Plans the requests by which a reduce task's node fetches map outputs, and their size.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,7 +38,6 @@ from map_reduce.messages import (
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
-from map_reduce.tuples import NamedTuple
 
 SIGNS_AT_ONCE_MAX = 50
 

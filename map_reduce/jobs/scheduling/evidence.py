@@ -13,9 +13,9 @@ The evidence is not written to the ledger. Another master collects it again.
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 
 from map_reduce.messages.identifiers import Member
-from map_reduce.tuples import NamedTuple
 
 
 class Evidence(NamedTuple):

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.jobs.scheduling.tasks import (
     REST_S_MAX,
@@ -29,7 +29,6 @@ from map_reduce.jobs.scheduling.tasks import (
 )
 from map_reduce.messages import AttemptId, Counts, Running
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from map_reduce.jobs.scheduling.ledger import ProgressCount

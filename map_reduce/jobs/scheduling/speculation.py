@@ -6,12 +6,12 @@ import math
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import (
     AttemptId,
 )
-from map_reduce.tuples import NamedTuple
 
 BACKUP_AFTER_S_MIN = 1.0
 """Shorter attempts get no backup: it would not be worth it."""

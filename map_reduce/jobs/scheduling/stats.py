@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import Nodes
@@ -20,7 +21,6 @@ from map_reduce.messages import (
     names,
     size_bytes_of,
 )
-from map_reduce.tuples import NamedTuple
 
 # ----------------------------------------------------------------------
 # The cost of a job, from its ledger, at its end or when a client asks.

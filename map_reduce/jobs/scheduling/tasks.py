@@ -26,7 +26,7 @@ from array import array
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from itertools import accumulate, islice, pairwise
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeVar
 
 import msgspec
 
@@ -46,7 +46,6 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.tuples import NamedTuple
 
 if TYPE_CHECKING:
     pass

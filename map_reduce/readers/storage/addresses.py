@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
@@ -28,7 +28,6 @@ from map_reduce.readers.storage.remote import (
     store_of,
 )
 from map_reduce.readers.storage.web_listing import path_below, with_credentials
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.redaction import redact_address
 
 AT_ONCE = 16

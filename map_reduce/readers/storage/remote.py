@@ -31,7 +31,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -48,7 +48,6 @@ from map_reduce.readers.storage.content_encoding import decoded, encodings_of, n
 from map_reduce.readers.storage.hdfs import class_of, file_system, message_of, understood
 from map_reduce.readers.storage.local import OpenFile, changed
 from map_reduce.readers.storage.web_listing import PageLinks, links_of
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.redaction import (
     S3_SCHEMES,
     WEB_SCHEMES,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 from html.parser import HTMLParser
+from typing import NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urljoin, urlsplit
-
-from map_reduce.tuples import NamedTuple
 
 _ADDRESS_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
 _OTHER_SCHEME = re.compile(r"(?i)(mailto|javascript|tel|data|magnet|about):|\w+://")

@@ -43,7 +43,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -155,7 +155,6 @@ from map_reduce.testing.simulator.world import (
 )
 from map_reduce.transport import Ask, refusal, translated
 from map_reduce.transport.peers import AnswerHeard, Outbox
-from map_reduce.tuples import NamedTuple
 from map_reduce.workers.protocol import Assignment, Made, matches
 
 T = TypeVar("T")

@@ -34,13 +34,12 @@ from contextlib import contextmanager
 from itertools import count
 from random import Random
 from types import GeneratorType
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Ask
-from map_reduce.tuples import NamedTuple
 
 # ------------------------------------------------------------------ randomness
 

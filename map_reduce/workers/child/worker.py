@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import msgspec
 
@@ -55,7 +55,6 @@ from map_reduce.messages.work import (
     WholeWork,
 )
 from map_reduce.pickling import HERE, arrival
-from map_reduce.tuples import NamedTuple
 from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
