@@ -120,9 +120,7 @@ class SentFiles:
                 )
             return name
         if stored:
-            from map_reduce.readers.storage.remote import (
-                pieces_at,  # late: few files come from stores
-            )
+            from map_reduce.readers.storage.remote import pieces_at
 
             self._files[name] = SentFile(name, whole, b"".join(pieces_at(path)), mode, unpacks)
             return name

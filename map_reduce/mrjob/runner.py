@@ -132,9 +132,7 @@ class MRJobRunner:
         """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
         for path in self._written:
             if not isinstance(path, Path):
-                from map_reduce.readers.storage.remote import (
-                    pieces_at,  # late: few outputs are in stores
-                )
+                from map_reduce.readers.storage.remote import pieces_at
 
                 yield from pieces_at(path)
                 continue

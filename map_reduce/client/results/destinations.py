@@ -27,9 +27,11 @@ if TYPE_CHECKING:
     from concurrent import futures
 
     from map_reduce.readers.storage import hdfs, remote
+    from map_reduce.readers.storage import hdfs as storage_hdfs
 else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
     remote = Late("map_reduce.readers.storage.remote")
+    storage_hdfs = Late("map_reduce.readers.storage.hdfs")
     hdfs = Late("map_reduce.readers.storage.hdfs")
 
 
@@ -94,7 +96,7 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in (*remote.OBJECT_STORES, *remote.SCHEMES):
+    if path.partition("://")[0].lower() not in (*remote.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"

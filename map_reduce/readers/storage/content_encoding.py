@@ -10,8 +10,10 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.readers.split_reader import PIECE_BYTES
 from map_reduce.readers.storage.compression import Stream, unpacked
+
+PIECE_BYTES = 1 << 18
+"""How much is read or decoded at a time."""
 
 _ENCODINGS = {"gzip", "deflate", "zstd", "br", "compress"}
 _MAGIC = {"gzip": b"\x1f\x8b", "zstd": b"\x28\xb5\x2f\xfd"}

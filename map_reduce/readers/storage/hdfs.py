@@ -8,7 +8,6 @@ import secrets
 from typing import Any, Protocol
 
 from map_reduce.readers.storage import s3
-from map_reduce.readers.storage.remote import SCHEMES
 from map_reduce.util.redaction import (
     S3_SCHEMES,
 )
@@ -211,3 +210,7 @@ def message_of(error: BaseException) -> str:
 def is_unfinished(name: str) -> bool:
     """Whether a program that was killed has left this file."""
     return re.fullmatch(r"\..+\.[0-9a-f]{8}\.unfinished", name, re.DOTALL) is not None
+
+
+NATIVE = ("hdfs", "viewfs")
+SCHEMES = (*NATIVE, "webhdfs")

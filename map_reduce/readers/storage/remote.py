@@ -45,7 +45,14 @@ from map_reduce.messages.work import FileText, Rows, Storage, TextFormat
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.storage import s3
 from map_reduce.readers.storage.content_encoding import decoded, encodings_of, needs_decoding
-from map_reduce.readers.storage.hdfs import class_of, file_system, message_of, understood
+from map_reduce.readers.storage.hdfs import (
+    NATIVE,
+    SCHEMES,
+    class_of,
+    file_system,
+    message_of,
+    understood,
+)
 from map_reduce.readers.storage.local import OpenFile, changed
 from map_reduce.readers.storage.web_listing import PageLinks, links_of
 from map_reduce.util.redaction import (
@@ -59,9 +66,6 @@ from map_reduce.util.redaction import (
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-NATIVE = ("hdfs", "viewfs")
-SCHEMES = (*NATIVE, "webhdfs")
 
 # ------------------------------------------------------------------ reading with fsspec
 
