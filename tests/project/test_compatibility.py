@@ -1,6 +1,8 @@
-"""What version 0.1.0 offered is still there: names, arguments, commands, flags, settings.
+"""What each release offered is still there: names, arguments, commands, flags and settings.
 
-``released_0_1_0.json`` lists it, as :func:`offered` gives it for that version. It never changes.
+``released_VERSION.json`` lists the public surface of a release, and never changes. To make one, run
+this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
+that mrjob itself does not have.
 """
 
 import argparse
@@ -12,81 +14,128 @@ from pathlib import Path
 
 import pytest
 
+import map_reduce
 from map_reduce.cli import entry_point
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-RELEASED = json.loads(Path(__file__).with_name("released_0_1_0.json").read_text())
+VERSIONS = ["0_1_0", "0_2_0"]
 MODULES = [
     "map_reduce",
     "map_reduce.client.server_interface",
     "map_reduce.errors",
     "map_reduce.job",
+    "map_reduce.maps",
+    "map_reduce.mrjob",
+    "map_reduce.mrjob.compat",
+    "map_reduce.mrjob.job",
+    "map_reduce.mrjob.parse",
+    "map_reduce.mrjob.protocol",
+    "map_reduce.mrjob.py2",
+    "map_reduce.mrjob.step",
+    "map_reduce.mrjob.util",
     "map_reduce.reducers",
     "map_reduce.server.configs",
     "map_reduce.testing",
 ]
+FUNCTIONS = ["map_reduce.counters.counting"]
+"""Public functions in modules that are not public as a whole."""
+
+RETURNED_CLASSES = [
+    "map_reduce.client.explain.JobReport",
+    "map_reduce.client.history.JobRecord",
+    "map_reduce.client.history.LogLine",
+    "map_reduce.client.inputs.Dataset",
+    "map_reduce.client.progress.JobProgress",
+    "map_reduce.mrjob.runner.MRJobRunner",
+]
+"""Classes whose objects users get but never create: only their attributes are public."""
+
+OTHER_VARIABLES = [
+    "MAP_REDUCE_ADDRESS",
+    "MAP_REDUCE_CLUSTER_FILE",
+    "MAP_REDUCE_COMPILED",
+    "MAP_REDUCE_TOKEN_FILE",
+]
+"""Environment variables that are not settings of nodes."""
 
 
-def arguments(thing):
-    """Name and kind of each, and whether it can be left out; None if Python does not tell."""
+def arguments(function):
+    """Return each argument's name and kind, and whether it is optional; None without a
+    signature."""
     try:
-        found = inspect.signature(thing).parameters.values()
+        parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
         return None
-    return [[each.name, each.kind.name, each.default is not each.empty] for each in found]
+    return [[each.name, each.kind.name, each.default is not each.empty] for each in parameters]
 
 
-def names_of(module):
+def public_names(module):
     names = getattr(module, "__all__", None)
     if names is not None:
         return names
     return [
         name
-        for name, thing in vars(module).items()
-        if not name.startswith("_") and getattr(thing, "__module__", None) == module.__name__
+        for name, value in vars(module).items()
+        if not name.startswith("_") and getattr(value, "__module__", None) == module.__name__
     ]
 
 
-def offered():
-    """Every public name, with the arguments of what can be called."""
-    found = {}
-    for path in MODULES:
-        module = importlib.import_module(path)
-        for name in names_of(module):
-            thing = getattr(module, name)
-            found[f"{path}.{name}"] = arguments(thing) if callable(thing) else None
-            for below in dir(thing) if inspect.isclass(thing) else ():
-                if not below.startswith("_") and below != "add_note":  # Python's, since 3.11
-                    part = inspect.getattr_static(thing, below)
-                    is_value = isinstance(part, property | int | str) or not callable(part)
-                    found[f"{path}.{name}.{below}"] = (
-                        None if is_value else arguments(getattr(thing, below))
-                    )
-    return found
+def attributes(path, cls):
+    """Return the public attributes of a class, with the arguments of its methods."""
+    fields = getattr(cls, "__dataclass_fields__", ())
+    surface = {f"{path}.{name}": None for name in fields if not name.startswith("_")}
+    for name in dir(cls):
+        if not name.startswith("_") and name != "add_note":  # Python's, since 3.11
+            value = inspect.getattr_static(cls, name)
+            is_data = isinstance(value, property | int | str) or not callable(value)
+            surface[f"{path}.{name}"] = None if is_data else arguments(getattr(cls, name))
+    return surface
 
 
-def flags():
-    """Every flag of every command."""
-    todo, found = [("map-reduce", entry_point._parser())], []
+def public_surface():
+    """Return every public name, with the arguments of those that can be called."""
+    paths = [
+        f"{module}.{name}"
+        for module in MODULES
+        for name in public_names(importlib.import_module(module))
+    ]
+    surface = {}
+    for path in [*paths, *FUNCTIONS, *RETURNED_CLASSES]:
+        module, _, name = path.rpartition(".")
+        value = getattr(importlib.import_module(module), name)
+        is_ours = str(getattr(value, "__module__", "")).startswith("map_reduce")
+        is_called = callable(value) and is_ours and path not in RETURNED_CLASSES
+        surface[path] = arguments(value) if is_called else None
+        if inspect.isclass(value) and is_ours:
+            surface |= attributes(path, value)
+    return surface
+
+
+def command_flags():
+    """Return every flag of every command."""
+    todo, flags = [("map-reduce", entry_point._parser())], []
     while todo:
         name, parser = todo.pop()
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
                 todo += [(f"{name} {command}", sub) for command, sub in action.choices.items()]
             else:
-                found += [f"{name} {flag}" for flag in action.option_strings or [action.dest]]
-    return found
+                flags += [f"{name} {flag}" for flag in action.option_strings or [action.dest]]
+    return flags
 
 
 def variables():
-    return [
+    """Return the environment variables that the package reads."""
+    package = Path(map_reduce.__file__).parent
+    source = "".join(path.read_text("utf-8") for path in package.rglob("*.py"))
+    return [name for name in OTHER_VARIABLES if f'"{name}"' in source] + [
         setting.metadata["variable"]
         for config in (ClusterConfig, NodeConfig)
         for setting in dataclasses.fields(config)
     ]
 
 
-def takes(today, then):
+def accepts(today, then):
     """Whether a call that was right by the old arguments is right by those of today."""
     names = {name: (kind, optional) for name, kind, optional in today}
     positional = "POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD"
@@ -100,31 +149,46 @@ def takes(today, then):
     return free and order[: len(old_order)] == old_order
 
 
-@pytest.fixture(scope="module")
-def today():
-    return offered()
+@pytest.fixture(params=VERSIONS)
+def release(request):
+    return json.loads(Path(__file__).with_name(f"released_{request.param}.json").read_text())
 
 
-@pytest.mark.parametrize("name", sorted(RELEASED["names"]))
-def test_a_name_that_was_released_is_there_and_takes_what_it_took(today, name):
-    then = RELEASED["names"][name]
-    assert name in today
-    if then is not None:
-        assert takes(today[name], then), (today[name], then)
+def test_released_names_are_there(release):
+    assert sorted(set(release["names"]) - set(public_surface())) == []
 
 
-def test_commands_and_flags_that_were_released_are_there():
-    assert set(RELEASED["flags"]) <= set(flags())
+def test_released_functions_accept_their_released_arguments(release):
+    today = public_surface()
+    changed = {
+        name: {"released": then, "today": today[name]}
+        for name, then in release["names"].items()
+        if then is not None and name in today and not accepts(today[name] or [], then)
+    }
+    assert changed == {}
 
 
-def test_settings_that_were_released_are_there():
-    assert set(RELEASED["variables"]) <= set(variables())
+def test_released_commands_and_flags_are_there(release):
+    assert sorted(set(release["flags"]) - set(command_flags())) == []
+
+
+def test_released_settings_are_there(release):
+    assert sorted(set(release["variables"]) - set(variables())) == []
 
 
 def test_a_change_of_arguments_is_seen():
     old = [["a", "POSITIONAL_OR_KEYWORD", False], ["b", "KEYWORD_ONLY", True]]
-    assert takes(old, old)
-    assert takes([*old, ["c", "KEYWORD_ONLY", True]], old)
-    assert not takes([*old, ["c", "KEYWORD_ONLY", False]], old)
-    assert not takes(old[:1], old)
-    assert not takes([["c", "POSITIONAL_OR_KEYWORD", True], *old], old)
+    assert accepts(old, old)
+    assert accepts([*old, ["c", "KEYWORD_ONLY", True]], old)
+    assert not accepts([*old, ["c", "KEYWORD_ONLY", False]], old)
+    assert not accepts(old[:1], old)
+    assert not accepts([["c", "POSITIONAL_OR_KEYWORD", True], *old], old)
+
+
+if __name__ == "__main__":
+    names = ",\n".join(
+        f'"{name}": {json.dumps(each)}' for name, each in sorted(public_surface().items())
+    )
+    print(f'{{\n"names": {{\n{names}\n}},')
+    print(f'"flags": {json.dumps(sorted(command_flags()), indent=0)},')
+    print(f'"variables": {json.dumps(sorted(variables()), indent=0)}\n}}')
