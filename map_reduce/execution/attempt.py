@@ -123,7 +123,7 @@ from map_reduce.pickling import dumps
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
-of the time of the jobs in benchmarks/kernel.py."""
+of the time of typical jobs."""
 
 
 def run_attempt(
