@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from container_cluster import ROOT, Cluster, docker, has_engine
+from containers.docker_cluster import ROOT, Cluster, docker, has_engine
 
 IMAGE = "map-reduce-test/node"
 NETWORK = "map-reduce-test"

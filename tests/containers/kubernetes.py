@@ -13,7 +13,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from container_cluster import wait_until
+from containers.docker_cluster import wait_until
 
 NAMESPACE = "map-reduce-test"
 HOST = "10.77.0.1"

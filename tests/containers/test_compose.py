@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from container_cluster import ROOT, docker
+from containers.docker_cluster import ROOT, docker
 
 PROJECT = "map-reduce-test-compose"
 NODES = 3

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from container_cluster import Cluster, Container, wait_until
-from container_hurting import FAULTS
+from containers.docker_cluster import Cluster, Container, wait_until
+from containers.fault_injection import FAULTS
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError

@@ -7,8 +7,8 @@ import signal
 import subprocess
 import sys
 
-import words
-from container_cluster import ROOT, Cluster, docker, wait_until
+from containers.docker_cluster import ROOT, Cluster, docker, wait_until
+from lib import words
 from map_reduce.client.server_interface import ServerInterface
 
 SAMPLE = "examples/sample.txt"

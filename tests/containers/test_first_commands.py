@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from container_cluster import ROOT, docker
+from containers.docker_cluster import ROOT, docker
 
 NETWORK = (
     "docker network create --driver=bridge --subnet=172.18.0.0/16 --ip-range=172.18.1.0/25 "

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from kubernetes import Kubernetes, kubernetes
 
-from container_cluster import ROOT, docker
+from containers.docker_cluster import ROOT, docker
 
 MANIFEST = ROOT / "deploy/kubernetes.yaml"
 ADDRESS = "map-reduce-0.map-reduce:9000"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from container_cluster import docker, wait_until
+from containers.docker_cluster import docker, wait_until
 
 NAME = "map-reduce-test-pod"
 NETWORK = "map-reduce-test-pods"

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import pytest
 
-import lookups
+from cluster import lookups
 from map_reduce.blocks.store import PART, SET_ASIDE
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef

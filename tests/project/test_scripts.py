@@ -268,8 +268,8 @@ def test_yardstick_counts_right(tmp_path: Path, how: str) -> None:
     text = "the cat\r\nand the hat\n\nthé " * 50_000 + "no line end"
     (tmp_path / "text.txt").write_bytes(text.encode())
     count = (
-        "import sys, json, reference;"
-        "counts = getattr(reference, sys.argv[1])(sys.argv[2]);"
+        "import sys, json; from speed.contenders import by_hand;"
+        "counts = getattr(by_hand, sys.argv[1])(sys.argv[2]);"
         "print(json.dumps(counts))"
     )
     function = {"processes": "count_in_processes", "counter": "count_with_counter"}[how]

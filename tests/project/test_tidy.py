@@ -269,7 +269,7 @@ def test_nothing_is_left_to_be_done():
     found = []
     for path in TEXTS:
         if ROOT / "benchmarks" / "data" in path.parents:
-            continue  # texts of others, made by benchmarks/real_text.py
+            continue  # texts of others, made by benchmarks/lib/make_text.py
         try:
             text = path.read_text(encoding="utf-8")
         except UnicodeDecodeError:  # not a text

@@ -1,0 +1,1 @@
+"""Benchmarks of rings of several nodes."""

@@ -1,0 +1,1 @@
+"""Faults and operations on rings of real containers."""

@@ -1,0 +1,44 @@
+"""Start and stop a ring of node processes with the command line, as a user does."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+from collections.abc import Iterator, Mapping
+
+from lib import measure
+
+NODES = 3
+
+
+def command(env: Mapping[str, str], *arguments: str) -> str:
+    # Imported here, so that it does not count for contenders that start no ring.
+    from map_reduce.session.local_cluster import this_program
+
+    return measure.run([*this_program(), *arguments], env, timeout_s=60)
+
+
+@contextlib.contextmanager
+def of_processes(env: Mapping[str, str]) -> Iterator[None]:
+    """Run a ring; clients with the same ``env`` find it, because that names the cluster file."""
+    command(env, "cluster", "--nodes", str(NODES), "--detach")
+    pids = node_pids(env)
+    try:
+        if len(pids) != NODES:
+            raise RuntimeError(f"asked for {NODES} nodes, and status shows {len(pids)}")
+        yield
+    finally:
+        try:
+            command(env, "stop")
+        except RuntimeError:
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            raise
+
+
+def node_pids(env: Mapping[str, str]) -> list[int]:
+    status = json.loads(command(env, "status", "--json"))
+    return [node["pid"] for node in status["nodes"]]

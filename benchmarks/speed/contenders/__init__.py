@@ -1,0 +1,1 @@
+"""The programs that the benchmarks of speed start and time."""
