@@ -11,13 +11,14 @@ from functools import partial
 
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import MEMBERS_MAX
-from simulation import command, mutants
+from simulation import command
 from simulation.command import Case
-from simulation.explore import explore
-from simulation.plan import RingPlan, Settings, draw_plan
-from simulation.run import carry_out
-from simulation.small_ring import SmallRing
-from simulation.world import in_ring_order
+from simulation.ring import mutants
+from simulation.ring.explore import explore
+from simulation.ring.plan import RingPlan, Settings, draw_plan
+from simulation.ring.run import carry_out
+from simulation.ring.small_ring import SmallRing
+from simulation.ring.world import in_ring_order
 
 COMMAND = "python -m simulation"
 

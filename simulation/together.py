@@ -65,8 +65,8 @@ from simulation.blocks.world import BlockWorld
 from simulation.command import Case, Verdict
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.work import MadeUpWork
-from simulation.plan import Kind
-from simulation.registers.world import CaredMemory, at_once
+from simulation.records.world import CaredMemory, at_once
+from simulation.ring.plan import Kind
 
 COMMAND = "python -m simulation.together"
 

@@ -20,7 +20,7 @@ With a perfect failure detector, R1 to R7 hold after every step. With a real one
 times, R1 to R5 hold *eventually*: once faults stop and all verdicts are true, the ring becomes
 ideal (:func:`flaws`) within a bounded number of rounds.
 
-R6 and R7 are about steps, not states: ``simulation/judge.py`` checks them.
+R6 and R7 are about steps, not states: ``simulation/ring/judge.py`` checks them.
 """
 
 from __future__ import annotations

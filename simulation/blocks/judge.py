@@ -25,7 +25,7 @@ from map_reduce.blocks.transfer import Stored
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.ring.lookup import majority
-from simulation.judge import Violation
+from simulation.ring.judge import Violation
 
 if TYPE_CHECKING:
     from simulation.blocks.process import BlockProcess

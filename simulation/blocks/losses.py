@@ -13,7 +13,7 @@ from map_reduce.testing.simulator.world import SECOND_US
 from simulation.blocks.plan import BlockKind, BlockPlan
 from simulation.blocks.run import block, carry_out
 from simulation.command import Verdict
-from simulation.plan import Kind
+from simulation.ring.plan import Kind
 
 NODES = 10
 REPLICAS = 5

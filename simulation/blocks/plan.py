@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from map_reduce.testing.simulator.plan import Act, ActPlan
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.plan import SEEDS, Kind, Settings
+from simulation.ring.plan import SEEDS, Kind, Settings
 
 FAULTS_S = 30
 JOBS = 4

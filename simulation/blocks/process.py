@@ -24,7 +24,7 @@ from map_reduce.testing.simulator.world import SECOND_US, Sleep, VirtualProcess
 from map_reduce.transport import Ask, translated
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.user import asked
-from simulation.process import MemberProcess
+from simulation.ring.process import MemberProcess
 
 if TYPE_CHECKING:
     from simulation.blocks.world import BlockWorld

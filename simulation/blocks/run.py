@@ -20,10 +20,10 @@ from simulation.blocks.process import BlockProcess
 from simulation.blocks.user import User, reading, storing
 from simulation.blocks.world import BlockWorld
 from simulation.command import Verdict
-from simulation.judge import Violation
-from simulation.plan import Kind
-from simulation.run import perform_act
-from simulation.world import state_in_words
+from simulation.ring.judge import Violation
+from simulation.ring.plan import Kind
+from simulation.ring.run import perform_act
+from simulation.ring.world import state_in_words
 
 QUIET_S_MAX = 300
 """Within this much quiet, the ring must be ideal and all blocks in place."""

@@ -17,7 +17,7 @@ from simulation.blocks.disk import Disk
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.process import BlockProcess
 from simulation.blocks.user import User, storing
-from simulation.world import RingWorld
+from simulation.ring.world import RingWorld
 
 if TYPE_CHECKING:
     from simulation.blocks.mutants import BlockMutant

@@ -20,8 +20,8 @@ from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.plan import Settings
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings
+from simulation.ring.world import RingWorld
 
 COLUMNS = (
     *("members", "list", "interval s", "rate", "lookups", "hops", "timeouts"),

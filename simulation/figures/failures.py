@@ -16,9 +16,9 @@ from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import StillRing, address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.plan import Settings
-from simulation.settled import Circle
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings
+from simulation.ring.settled import Circle
+from simulation.ring.world import RingWorld
 
 SURE = 1.96
 """Standard deviations on either side that include 95 % of all cases."""

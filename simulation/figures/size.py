@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
-from simulation.plan import Settings
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings
+from simulation.ring.world import RingWorld
 
 RSS_UNIT = 1 if sys.platform == "darwin" else 1024
 """Bytes per unit of ``ru_maxrss``."""

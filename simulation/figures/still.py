@@ -13,7 +13,7 @@ from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.world import Draws
 from map_reduce.transport.peers import perform
 from simulation.figures.counting import Cost, counted
-from simulation.settled import Circle, directly, settle
+from simulation.ring.settled import Circle, directly, settle
 
 PORT = 9000
 

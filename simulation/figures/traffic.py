@@ -10,8 +10,8 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.counting import Cost, counted
-from simulation.process import MemberProcess
-from simulation.world import RingWorld
+from simulation.ring.process import MemberProcess
+from simulation.ring.world import RingWorld
 
 SEEDS = 3
 """Addresses that a joining node knows."""

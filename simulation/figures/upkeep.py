@@ -19,8 +19,8 @@ from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.plan import Settings
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings
+from simulation.ring.world import RingWorld
 
 CLUSTER_ID = "0" * 32
 

@@ -20,10 +20,10 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
-from simulation.judge import FalseDeath
-from simulation.plan import Kind, Settings
-from simulation.run import perform_act
-from simulation.world import RingWorld
+from simulation.ring.judge import FalseDeath
+from simulation.ring.plan import Kind, Settings
+from simulation.ring.run import perform_act
+from simulation.ring.world import RingWorld
 
 WARM_UP_S = 5
 EPISODE_US = 30 * SECOND_US

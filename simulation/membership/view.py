@@ -16,8 +16,8 @@ from simulation.figures.counting import Cost, counted
 from simulation.figures.still import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.plan import Settings
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings
+from simulation.ring.world import RingWorld
 
 WARM_UP_S = 10
 LOOKUPS_PER_S = 20.0

@@ -13,7 +13,7 @@ from simulation.figures.counting import Cost, counted
 from simulation.figures.paths import quantile
 from simulation.figures.still import StillRing, key_of
 from simulation.figures.table import Table
-from simulation.settled import directly
+from simulation.ring.settled import directly
 
 COMMANDS = {
     "paths": "--members 8 16 --lookups 20",

@@ -7,7 +7,7 @@ from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import No
 from map_reduce.messages.blocks import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
 from map_reduce.records.paxos import Acceptor, Settled
-from simulation.registers.mutants import MerelySeen
+from simulation.records.mutants import MerelySeen
 
 MINORITY = {1}
 MAJORITY = {1, 2}

@@ -12,7 +12,7 @@ from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.judge import state_of
+from simulation.ring.judge import state_of
 
 
 class SmallRing:

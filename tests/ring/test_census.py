@@ -5,7 +5,7 @@ from small_ring import SmallRing, settled
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.invariants import broken, census, flaws
 from map_reduce.transport.peers import perform
-from simulation.world import in_ring_order
+from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from simulation.small_ring import SmallRing
-from simulation.world import in_ring_order
+from simulation.ring.small_ring import SmallRing
+from simulation.ring.world import in_ring_order
 
 
 @settings(max_examples=25, deadline=None)

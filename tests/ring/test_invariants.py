@@ -14,8 +14,8 @@ from map_reduce.ring.invariants import (
     principals,
     ring_of,
 )
-from simulation.judge import lost_principals, unfounded
-from simulation.world import in_ring_order
+from simulation.ring.judge import lost_principals, unfounded
+from simulation.ring.world import in_ring_order
 
 A, B, C, D = (Member(address, 1) for address in in_ring_order(4))
 

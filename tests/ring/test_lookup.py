@@ -13,7 +13,7 @@ from map_reduce.messages.identifiers import Address, Identifier, Member, identif
 from map_reduce.ring.lookup import ASKS_MAX, NAMED_MAX, lookup
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.world import in_ring_order
+from simulation.ring.world import in_ring_order
 
 ADDRESSES = [Address("node", port) for port in range(24)]
 

@@ -10,7 +10,7 @@ from map_reduce.ring.invariants import broken, flaws, is_ideal
 from map_reduce.ring.member import Standing
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.world import in_ring_order
+from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(6)
 A, B, C, D, *_ = ADDRESSES

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import Address, Member, distance
 from map_reduce.ring.member import goes_round, truncated
-from simulation.world import in_ring_order
+from simulation.ring.world import in_ring_order
 
 MEMBERS = [Member(address, 1) for address in in_ring_order(8)]
 A, B, C, D, *_ = MEMBERS

@@ -7,7 +7,7 @@ from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ring.lookup import majority, replica_group, survey
 from map_reduce.transport.peers import perform
-from simulation.world import in_ring_order
+from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)
 

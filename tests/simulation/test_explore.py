@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.ring.member import RingMember
-from simulation import mutants
-from simulation.explore import explore
-from simulation.small_ring import Small, SmallRing
-from simulation.world import in_ring_order
+from simulation.ring import mutants
+from simulation.ring.explore import explore
+from simulation.ring.small_ring import Small, SmallRing
+from simulation.ring.world import in_ring_order
 
 
 def test_three_members_hold_and_heal_in_every_state() -> None:

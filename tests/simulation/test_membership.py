@@ -7,7 +7,6 @@ import pytest
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US
-from simulation import mutants
 from simulation.membership.__main__ import main
 from simulation.membership.healing import (
     bootstrap,
@@ -22,8 +21,9 @@ from simulation.membership.suspicion import (
     suspicion,
 )
 from simulation.membership.view import one_hop
-from simulation.plan import Kind, RingPlan, Settings
-from simulation.run import carry_out
+from simulation.ring import mutants
+from simulation.ring.plan import Kind, RingPlan, Settings
+from simulation.ring.run import carry_out
 
 S = SECOND_US
 ONE_WAY = (Act(5 * S, Kind.DEAFEN, (0, 1), 60 * S), Act(5 * S, Kind.DEAFEN, (1, 0), 60 * S))

@@ -3,9 +3,9 @@
 import pytest
 
 from map_reduce.records.paxos import Proposer
-from simulation.registers.__main__ import main
-from simulation.registers.explore import SCENARIOS, Explorer
-from simulation.registers.mutants import MUTANTS
+from simulation.records.__main__ import main
+from simulation.records.explore import SCENARIOS, Explorer
+from simulation.records.mutants import MUTANTS
 
 
 class OneIsEnough(Proposer):

@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from simulation.registers.__main__ import main
-from simulation.registers.mutants import MUTANTS
-from simulation.registers.plan import draw_plan
-from simulation.registers.run import carry_out
+from simulation.records.__main__ import main
+from simulation.records.mutants import MUTANTS
+from simulation.records.plan import draw_plan
+from simulation.records.run import carry_out
 
 DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
@@ -35,8 +35,8 @@ def test_a_run_is_decided_by_its_seed_alone():
     assert outcome.violation is None
     assert outcome.digest == DIGEST
     code = (
-        "from simulation.registers.plan import draw_plan;"
-        "from simulation.registers.run import carry_out;"
+        "from simulation.records.plan import draw_plan;"
+        "from simulation.records.run import carry_out;"
         "print(carry_out(draw_plan(1)).digest)"
     )
     again = subprocess.run(
@@ -85,7 +85,7 @@ def test_a_failure_prints_the_command_that_repeats_it(capsys):
         next(line.split(word)[1] for line in printed.splitlines() if word in line).split()
         for word in ("again: ", "smaller: ")
     )
-    assert again[:3] == ["python", "-m", "simulation.registers"]
+    assert again[:3] == ["python", "-m", "simulation.records"]
     assert main(again[3:]) == 1
     assert main(smaller[3:]) == 1
     assert "***" in capsys.readouterr().out

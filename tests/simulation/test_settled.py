@@ -9,9 +9,9 @@ from map_reduce.ring.invariants import flaws
 from map_reduce.ring.member import Fingers
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.simulator.world import SECOND_US
-from simulation.plan import Settings, draw_plan
-from simulation.run import carry_out
-from simulation.world import RingWorld
+from simulation.ring.plan import Settings, draw_plan
+from simulation.ring.run import carry_out
+from simulation.ring.world import RingWorld
 
 pytestmark = pytest.mark.long
 

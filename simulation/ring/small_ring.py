@@ -34,8 +34,8 @@ from map_reduce.ring.invariants import RingStates, broken, is_ideal, principals,
 from map_reduce.ring.member import RingMember
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.judge import lives_on
-from simulation.small_member import Local, MemberEvent, Reruns, at_rest
+from simulation.ring.judge import lives_on
+from simulation.ring.small_member import Local, MemberEvent, Reruns, at_rest
 
 Small = tuple[int, ...]
 """A state of a small ring: for each member OUTSIDE, DEAD, or the number of its ``_Live``."""

@@ -46,7 +46,7 @@ from map_reduce.records.paxos import (
     Reply,
     is_quorum,
 )
-from simulation.registers.judge import builds_on
+from simulation.records.judge import builds_on
 
 Call = Callable[[Proposer, Record], RecordProcedure[Any]]
 

@@ -11,10 +11,10 @@ from map_reduce.messages.identifiers import RING_SIZE, Address, Member
 from map_reduce.ring.member import RingMember, RingState, Standing
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Network, World
-from simulation.judge import RingJudge
-from simulation.plan import Settings
-from simulation.process import MemberProcess
-from simulation.settled import settle
+from simulation.ring.judge import RingJudge
+from simulation.ring.plan import Settings
+from simulation.ring.process import MemberProcess
+from simulation.ring.settled import settle
 
 NAMES = "abcdefghijkl"
 

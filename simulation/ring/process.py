@@ -14,7 +14,7 @@ from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
 
 if TYPE_CHECKING:
-    from simulation.world import RingWorld
+    from simulation.ring.world import RingWorld
 
 JOIN_RETRY_US = 300_000
 

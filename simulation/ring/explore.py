@@ -13,13 +13,7 @@ import dataclasses
 from array import array
 from dataclasses import dataclass
 
-from simulation.small_ring import (
-    HEALING_ROUNDS_MAX,
-    Label,
-    Small,
-    SmallRing,
-    SmallRingStep,
-)
+from simulation.ring.small_ring import HEALING_ROUNDS_MAX, Label, Small, SmallRing, SmallRingStep
 
 
 @dataclass

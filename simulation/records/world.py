@@ -40,10 +40,10 @@ from map_reduce.testing.simulator.world import (
     VirtualProcess,
     World,
 )
-from simulation.registers.judge import RecordJudge
-from simulation.registers.mutants import FAITHFUL, RecordMutant
-from simulation.registers.plan import RecordPlan
-from simulation.world import StormyNetwork
+from simulation.records.judge import RecordJudge
+from simulation.records.mutants import FAITHFUL, RecordMutant
+from simulation.records.plan import RecordPlan
+from simulation.ring.world import StormyNetwork
 
 TIMEOUT_S = 0.15
 DISK_US = (50, 20_000)

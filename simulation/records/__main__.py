@@ -1,4 +1,4 @@
-"""``python -m simulation.registers``: run records under faults, decided by seeds."""
+"""``python -m simulation.records``: run records under faults, decided by seeds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from map_reduce.records.paxos import Proposer
 from simulation import command
 from simulation.command import Case
-from simulation.registers.explore import SCENARIOS, Explorer
-from simulation.registers.mutants import FAITHFUL, MUTANTS
-from simulation.registers.plan import RecordPlan, draw_plan
-from simulation.registers.run import carry_out
+from simulation.records.explore import SCENARIOS, Explorer
+from simulation.records.mutants import FAITHFUL, MUTANTS
+from simulation.records.plan import RecordPlan, draw_plan
+from simulation.records.run import carry_out
 
-COMMAND = "python -m simulation.registers"
+COMMAND = "python -m simulation.records"
 
 COLUMNS: dict[str, dict[str, object]] = {
     "seeds until an invariant broke": {"strict": True},

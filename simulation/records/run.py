@@ -15,11 +15,11 @@ from map_reduce.records.paxos import Record, RecordProcedure, Settled
 from map_reduce.testing.linearizability import NEVER, Operation, explain
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, in_silence
 from simulation.command import Verdict
-from simulation.judge import Violation
-from simulation.registers.mutants import FAITHFUL, RecordMutant
-from simulation.registers.plan import SPAN_US, RecordAct, RecordPlan
-from simulation.registers.world import RecordWorld, ReplicaLife
-from simulation.world import befall
+from simulation.records.mutants import FAITHFUL, RecordMutant
+from simulation.records.plan import SPAN_US, RecordAct, RecordPlan
+from simulation.records.world import RecordWorld, ReplicaLife
+from simulation.ring.judge import Violation
+from simulation.ring.world import befall
 
 DRIFT_LAG_US_MAX = SECOND_US // 2
 LOOK_US = 40_000

@@ -11,9 +11,9 @@ from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
 from simulation.command import Verdict
-from simulation.judge import Violation
-from simulation.plan import Kind, RingPlan, Settings
-from simulation.world import RingWorld, befall, state_in_words
+from simulation.ring.judge import Violation
+from simulation.ring.plan import Kind, RingPlan, Settings
+from simulation.ring.world import RingWorld, befall, state_in_words
 
 QUIET_STEP_S = 1
 FINAL_LOOKUPS = 20

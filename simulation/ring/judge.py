@@ -27,11 +27,11 @@ from map_reduce.ring.invariants import (
     rings,
 )
 from map_reduce.ring.member import Fingers, RingMember
-from simulation.settled import Circle, fill, has_fingers
+from simulation.ring.settled import Circle, fill, has_fingers
 
 if TYPE_CHECKING:
-    from simulation.process import MemberProcess
-    from simulation.world import RingWorld
+    from simulation.ring.process import MemberProcess
+    from simulation.ring.world import RingWorld
 
 
 SMALL_MEMBERS = 32

@@ -1,0 +1,1 @@
+"""Simulate a ring alone: joins, lookups, faults, and the invariants that must survive them."""
