@@ -11,11 +11,11 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from map_reduce.testing.simulator.plan import shrink
-from map_reduce.testing.simulator.world import World
+from simulation.verdict import Verdict
 
 
 class Plan(Protocol):
@@ -26,24 +26,6 @@ class Plan(Protocol):
 
     def keeping(self: P, numbers: Iterable[int]) -> P:
         """The plan with only these acts, given by their index."""
-
-
-@dataclass
-class Verdict:
-    """The result of a run. ``work`` counts operations and events."""
-
-    violation: str | None = None
-    digest: str = ""
-    events: int = 0
-    checks: int = 0
-    work: Counter[str] = field(default_factory=Counter)
-    lines: list[str] = field(default_factory=list)
-
-    def close(self, world: World) -> None:
-        """Take the trace of a world whose run has ended."""
-        self.digest = world.trace.digest()
-        self.events = world.trace.events
-        self.lines = world.trace.lines or []
 
 
 P = TypeVar("P", bound=Plan)
@@ -100,6 +82,7 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 CaseOf = Callable[[int, argparse.Namespace], Case[P]]
 """Makes the case of a seed, with the other flags."""
+
 
 COLUMNS: Mapping[str, dict[str, object]] = {"seeds until something broke": {}}
 

@@ -62,11 +62,12 @@ from simulation.blocks.process import BlockProcess
 from simulation.blocks.run import BlockRun
 from simulation.blocks.user import User, reading
 from simulation.blocks.world import BlockWorld
-from simulation.command import Case, Verdict
+from simulation.command import Case
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.work import MadeUpWork
 from simulation.records.world import CaredMemory, at_once
 from simulation.ring.plan import Kind
+from simulation.verdict import Verdict
 
 COMMAND = "python -m simulation.together"
 
@@ -147,8 +148,6 @@ class WholeNode(BlockProcess):
         answer = self._record_answers.get(type(message))
         return None if answer is None else answer(message)
 
-    # -------------------------------------------------------------- records
-
     def _keep_record(self, message: Message) -> Message | VirtualProcess[Message] | None:
         if isinstance(message, GetReplica):
             return ReplicaIs(self.replica)
@@ -177,8 +176,6 @@ class WholeNode(BlockProcess):
         while not self.leaving:
             yield Sleep(self._care.interval_s)
             yield from self.driver.carry_out(self._care.steps())
-
-    # -------------------------------------------------------------- the ring, as jobs see it
 
     def nodes(self) -> tuple[NodeSlots, ...]:
         return tuple(NodeSlots(member, SLOTS) for member in self.ring.members() or ())
@@ -259,8 +256,6 @@ class WholeRun(BlockRun):
         outcome.work["takeovers"] = self._cluster.takeovers
         return outcome
 
-    # -------------------------------------------------------------- the client
-
     def _submit(self) -> VirtualProcess[None]:
         """Choose the members of the job's record, store the specification, and submit the job."""
         members = yield from self._patiently(self._choose_members)
@@ -295,8 +290,6 @@ class WholeRun(BlockRun):
         ask = Ask(owner, SubmitJob(job_id, ref))
         if not isinstance(reply := (yield ask), Done):
             raise refusal(ask, reply)
-
-    # -------------------------------------------------------------- the judge
 
     def _after_quiet(self) -> None:
         world = self.world
@@ -364,9 +357,6 @@ def carry_out(plan: BlockPlan, *, readable: bool = False) -> Verdict:
     """Run the plan and let the judges say what is wrong, if anything is."""
     with in_silence():
         return WholeRun(plan, readable).carry_out()
-
-
-# ----------------------------------------------------------------------
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -81,9 +81,6 @@ def main() -> None:
     asked.run(asked)
 
 
-# ---------------------------------------------------------------------- nodes that sleep
-
-
 def sleepy(number: int, item: int) -> list[tuple[int, int]]:
     time.sleep(SLEEP_S)
     return [(item % 10, 1)]
@@ -108,9 +105,6 @@ def sleep(asked: argparse.Namespace) -> None:
             job_s = time.perf_counter() - begun_s
         assert sum(answer.values()) == len(items)
         print(f"{count:>5}{job_s:>8.2f} s{asked.work_s / (count * job_s):>12.3f}", flush=True)
-
-
-# ------------------------------------------------------------------------- the master's time
 
 
 def masters(asked: argparse.Namespace) -> None:

@@ -74,9 +74,6 @@ def on_slow_link(kbit_per_s: int) -> int:
     return subprocess.run(command, env={**os.environ, ON_SLOW_LINK: "1"}, check=False).returncode
 
 
-# ---------------------------------------------------------------------- the jobs
-
-
 def many_values(number: int, seed: int) -> Iterator[tuple[int, str]]:
     dice = random.Random(seed)
     for _ in range(ITEM_BYTES // VALUE_BYTES):
@@ -100,9 +97,6 @@ def run(server: ServerInterface, what: str, megabytes: int, tasks: int) -> int:
     came: int = sum(handle.result().values())
     print(f"    {handle.report}")
     return came
-
-
-# -------------------------------------------------------------------------- their cost
 
 
 class Cost(NamedTuple):

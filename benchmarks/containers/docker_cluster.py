@@ -84,8 +84,6 @@ class Cluster:
         self.certs = folder / "map-reduce" / "containers" / name / "client"
         self.file = folder / "map-reduce" / "cluster.json"
 
-    # ------------------------------------------------------------- start and end
-
     def script(self, script: str, *arguments: str, check: bool = True) -> str:
         """Return all output of a script. Raises AssertionError as :func:`docker`."""
         done = subprocess.run(
@@ -139,8 +137,6 @@ class Cluster:
             start_new_session=True,
         )
 
-    # ---------------------------------------------------------------------- containers
-
     def container(self, number: int) -> str:
         return f"map-reduce-{self.name}-{number}"
 
@@ -158,8 +154,6 @@ class Cluster:
 
     def address(self, number: int) -> str:
         return str(self.inspect(self.container(number)).address)
-
-    # ------------------------------------------------------------------ the ring
 
     def access(self, addresses: Sequence[Address]) -> Access:
         """Return a client's access to the cluster; the caller closes it. Raises NoNodeError."""

@@ -75,9 +75,6 @@ def cgroup(one: Container, controller: str, file: str) -> Path:
     raise AssertionError(f"{one.name} has no {controller} {file}")
 
 
-# ---------------------------------------------------------------------- processes
-
-
 def kill(one: Container) -> None:
     docker("kill", "-s", "KILL", one.name)
 
@@ -137,9 +134,6 @@ def ran_out(one: Container) -> str:
     return f"{found[1]} workers died" if found and int(found[1]) else ""
 
 
-# ------------------------------------------------------------------ the disk
-
-
 def fill_disk(one: Container) -> None:
     """Fill the disk as the node's user, and fill it again after files were deleted."""
     write = f"cat /dev/zero >>{FILLER} 2>/dev/null"
@@ -158,9 +152,6 @@ def empty_disk(one: Container) -> None:
 def disk_full(one: Container) -> str:
     used = docker("exec", one.name, "df", "--output=pcent", "/data").split()[-1]
     return "100 % used" if used == "100%" else ""
-
-
-# ------------------------------------------------------------------ the network
 
 
 def disconnect(one: Container) -> None:

@@ -226,8 +226,6 @@ class Ring:
         self.cluster.await_copies(self.addresses, COPIES_S_MAX)
         return time.monotonic() - start_s
 
-    # ------------------------------------------------------------------ inside
-
     def _check(self, client: Client) -> float:
         digest, took_s = client.digest()
         assert digest == self._expected, "the answer differs"

@@ -302,8 +302,6 @@ class Matrix:
                 raise NotThere(f"not within {POINT_S_MAX:g} s: {what}")
             time.sleep(POLL_S)
 
-    # ------------------------------------------------------------------ victims
-
     def _aim(
         self, victim: str, running: Running | ClientProcess, at: Points
     ) -> Callable[[], object]:

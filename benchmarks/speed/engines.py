@@ -107,9 +107,6 @@ CLUSTERS = {"embedded": embedded, "dask": dask, "ray": ray, "spark": spark}
 PACKAGES = {"dask": "distributed", "ray": "ray", "spark": "pyspark"}
 
 
-# ---------------------------------------------------------------------- with one cluster
-
-
 def run_here(name: str, path: str, rounds: int, limit_s: float) -> None:
     """Start the cluster, count in turn, and print each run as a line of JSON.
 
@@ -137,9 +134,6 @@ def _time(way: str, count: Count, path: str) -> float:
     took_s = time.perf_counter() - begun_s
     print(json.dumps([way, took_s, measure.digest_of(counts)]), flush=True)
     return took_s
-
-
-# ---------------------------------------------------------------------- all of them
 
 
 class Runs:

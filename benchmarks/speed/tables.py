@@ -48,9 +48,6 @@ def amount(number: int, row: dict[str, Any]) -> list[tuple[str, int]]:
     return [(row["city"], int(row["amount"]))]
 
 
-# ---------------------------------------------------------------------- the tables
-
-
 def write_table(path: Path, size: int) -> None:
     """Write the same rows, of about 100 bytes as CSV, again and again, up to this size."""
     rows = [
@@ -86,9 +83,6 @@ def write_parquet(path: Path, rows: list[dict[str, Any]], blocks: int) -> None:
         for first in range(0, blocks, BLOCKS_OF_GROUP):
             several = [block] * min(BLOCKS_OF_GROUP, blocks - first)
             writer.write_table(pyarrow.concat_tables(several))
-
-
-# ---------------------------------------------------------------------- the contenders
 
 
 def ours(path: str) -> dict[str, int]:
@@ -162,9 +156,6 @@ def added_up(rows: Iterator[dict[str, Any]]) -> dict[str, int]:
         for key, value in amount(number, row):
             totals[key] += value
     return dict(totals)
-
-
-# ---------------------------------------------------------------------- the peers
 
 
 def dask_frame(path: str) -> Any:
@@ -241,9 +232,6 @@ def cost() -> tuple[float, float]:
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     seconds = sum(each.ru_utime + each.ru_stime for each in used)
     return seconds, max(each.ru_maxrss for each in used) * unit / 1e6
-
-
-# ---------------------------------------------------------------------- the run
 
 
 def compare(path: Path, rounds: int, env: dict[str, str], peers: dict[str, str]) -> bool:

@@ -25,7 +25,7 @@ from map_reduce.blocks.transfer import Stored
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.ring.lookup import majority
-from simulation.ring.judge import Violation
+from simulation.verdict import Violation
 
 if TYPE_CHECKING:
     from simulation.blocks.process import BlockProcess
@@ -73,8 +73,6 @@ class BlockJudge:
         if not holds:
             raise Violation(f"at {self._world.now_s():.6f} s: {text}")
 
-    # -------------------------------------------------------------- users
-
     def story(self, ref: BlockRef, content: bytes) -> Story:
         return self.stories.setdefault(ref.name, Story(ref, content))
 
@@ -102,8 +100,6 @@ class BlockJudge:
         """Whether the end of a job has deleted the block."""
         blocks = self._ended_jobs.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_only_for_running(name))
-
-    # -------------------------------------------------------------- disks
 
     def changed(self, number: int, name: str) -> None:
         """A copy was added to a node's disk, or removed."""
@@ -198,8 +194,6 @@ class BlockJudge:
                 f"D2: nobody has {story.ref.name} any more, after {story.losses} losses "
                 f"of {story.floor} that may take it",
             )
-
-    # -------------------------------------------------------------- after quiet
 
     def flaws(self) -> list[str]:
         """List the blocks that are not where they should be."""

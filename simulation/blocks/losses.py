@@ -12,8 +12,8 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.blocks.plan import BlockKind, BlockPlan
 from simulation.blocks.run import block, carry_out
-from simulation.command import Verdict
 from simulation.ring.plan import Kind
+from simulation.verdict import Verdict
 
 NODES = 10
 REPLICAS = 5

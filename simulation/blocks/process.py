@@ -84,8 +84,6 @@ class BlockProcess(MemberProcess):
         self.keeper = kind(*given, **others, round_s=ROUND_S, piece_bytes=self.world.piece_bytes)
         return self.keeper
 
-    # -------------------------------------------------------------- requests
-
     def handle(
         self, message: Message, sender: Member | None
     ) -> Message | VirtualProcess[Any] | None:
@@ -118,8 +116,6 @@ class BlockProcess(MemberProcess):
         blocks = self.disk.ends.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_only_for_running(name))
 
-    # -------------------------------------------------------------- repair
-
     def _look_after(self) -> VirtualProcess[None]:
         """Run step after step of repair; at the end hand over the blocks."""
         world, name = self.world, self.ring.me.address.host
@@ -148,8 +144,6 @@ class BlockProcess(MemberProcess):
         """A surplus copy is about to be deleted."""
         self.world.blocks.discards(self.number, name, self._stepping_since_us)
 
-    # -------------------------------------------------------------- leaving
-
     def leave(self) -> None:
         """Stop repair, hand over all blocks, then leave the ring."""
         self.leaving = True
@@ -157,8 +151,6 @@ class BlockProcess(MemberProcess):
 
     def left(self) -> None:
         self.world.end(self.number, in_order=self._in_order)
-
-    # -------------------------------------------------------------- bytes
 
     def on_disk(self, call: Callable[[], T]) -> VirtualProcess[T]:
         """Run the call when the disk is free, and return its result."""

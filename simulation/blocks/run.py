@@ -19,11 +19,10 @@ from simulation.blocks.plan import BLOCK_BYTES_MAX, JOBS, BlockKind, BlockPlan
 from simulation.blocks.process import BlockProcess
 from simulation.blocks.user import User, reading, storing
 from simulation.blocks.world import BlockWorld
-from simulation.command import Verdict
-from simulation.ring.judge import Violation
 from simulation.ring.plan import Kind
 from simulation.ring.run import perform_act
-from simulation.ring.world import state_in_words
+from simulation.ring.trace import state_in_words
+from simulation.verdict import Verdict, Violation
 
 QUIET_S_MAX = 300
 """Within this much quiet, the ring must be ideal and all blocks in place."""
@@ -75,8 +74,6 @@ class BlockRun:
         outcome.work["blocks lost"] = world.blocks.lost
         outcome.work["blocks of ended jobs that came back"] = world.blocks.came_back
         return outcome
-
-    # -------------------------------------------------------------- acts
 
     def _perform(self, act: Act) -> None:
         world = self.world
@@ -167,8 +164,6 @@ class BlockRun:
         world.tell(f"    n{node}: {name} is damaged")
         world.blocks.spoils(node, name)
 
-    # -------------------------------------------------------------- users
-
     def _count(self, what: str) -> None:
         self.outcome.work[what] += 1
 
@@ -236,8 +231,6 @@ class BlockRun:
 
         telling = _tell_end(self._entries(node), job_id, blocks)
         Host(self.world).run(translated(telling, User().grant), told)
-
-    # -------------------------------------------------------------- the end
 
     def _after_quiet(self) -> None:
         """After the last event, restart all nodes with a disk, and check the end state."""

@@ -9,9 +9,10 @@ from collections.abc import Sequence
 
 from map_reduce.testing.simulator.plan import JobPlan, draw_plan
 from simulation import command
-from simulation.command import Case, Verdict
+from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated
 from simulation.jobs.work import carry_out
+from simulation.verdict import Verdict
 
 COMMAND = "python -m simulation.jobs"
 

@@ -10,10 +10,10 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of
 from simulation.figures.table import Table
-from simulation.ring.judge import Violation
 from simulation.ring.plan import Kind, Settings
 from simulation.ring.run import perform_act
 from simulation.ring.world import RingWorld
+from simulation.verdict import Violation
 
 WARM_UP_S = 5
 STEP_US = SECOND_US // 10

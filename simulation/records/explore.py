@@ -177,8 +177,6 @@ class Explorer:
         explored.whole = not frontier
         return explored
 
-    # -------------------------------------------------------------- what can happen
-
     def _successors(self, state: State) -> Iterator[State]:
         for number, history in enumerate(state.histories):
             requests = self._wait(number, history).requests
@@ -220,8 +218,6 @@ class Explorer:
             late=late,
         )
 
-    # -------------------------------------------------------------- proposers
-
     def _number_of(self, before: int, replies: tuple[tuple[int, Message], ...]) -> int:
         key = before, replies
         if key not in self._numbers:
@@ -259,8 +255,6 @@ class Explorer:
                 yield from call(proposer, self.record)
             except ClusterError:
                 continue  # any outcome is fine
-
-    # -------------------------------------------------------------- invariants
 
     def _judge(self, votes: Votes) -> str | None:
         if votes not in self._judged:

@@ -33,7 +33,7 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Held, Record, is_quorum, members_of
-from simulation.ring.judge import Violation
+from simulation.verdict import Violation
 
 
 def builds_on(later: RecordState, earlier: RecordState) -> bool:

@@ -14,12 +14,11 @@ from map_reduce.records.lease import Lease, fenced, taken_over
 from map_reduce.records.paxos import Record, RecordProcedure, Settled
 from map_reduce.testing.linearizability import NEVER, Operation, explain
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, in_silence
-from simulation.command import Verdict
+from simulation.network import befall
 from simulation.records.mutants import FAITHFUL, RecordMutant
 from simulation.records.plan import SPAN_US, RecordAct, RecordPlan
 from simulation.records.world import RecordWorld, ReplicaLife
-from simulation.ring.judge import Violation
-from simulation.ring.world import befall
+from simulation.verdict import Verdict, Violation
 
 DRIFT_LAG_US_MAX = SECOND_US // 2
 LOOK_US = 40_000
@@ -89,8 +88,6 @@ class RecordRun:
         outcome.work["epochs"] = world.judge.latest[1].epoch
         return outcome
 
-    # -------------------------------------------------------------- acts
-
     def _perform(self, act: RecordAct) -> None:
         world = self._world
         world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
@@ -157,8 +154,6 @@ class RecordRun:
 
         life.run(life.driver.settle(life.proposer.reconfigure(world.record, members)), ended)
 
-    # -------------------------------------------------------------- care and burial
-
     def _look_after(self, number: int) -> None:
         """Run one round of a node's care for the record (``records/repair.py``)."""
         world, life = self._world, self._world.life(number)
@@ -193,8 +188,6 @@ class RecordRun:
         else:
             record = Record(held.name, held.state.born)
             life.run(life.driver.settle(life.proposer.read(record)), ended)
-
-    # -------------------------------------------------------------- operations on a register
 
     def _use_register(self, life: ReplicaLife, act: RecordAct) -> None:
         proposer, record = life.proposer, self._world.record
@@ -277,8 +270,6 @@ class RecordRun:
         how = "undecided" if isinstance(error, Undecided) else how
         self.outcome.work[f"{kind} {how}"] += 1
 
-    # -------------------------------------------------------------- operations on a lease
-
     def _use_lease(self, life: ReplicaLife, act: RecordAct) -> None:
         """Masters change; each relies on the last epoch that it saw, however old."""
         proposer, record = life.proposer, self._world.record
@@ -309,8 +300,6 @@ class RecordRun:
     def _check_fencing(self, epoch: int, lease: Lease) -> None:
         if lease.epoch != epoch:
             raise Violation(f"Q5: a master of epoch {epoch} committed in epoch {lease.epoch}")
-
-    # -------------------------------------------------------------- the end
 
     def _after_quiet(self) -> None:
         """After all faults: if a majority remains, every node can read again."""

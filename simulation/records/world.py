@@ -40,10 +40,10 @@ from map_reduce.testing.simulator.world import (
     VirtualProcess,
     World,
 )
+from simulation.network import StormyNetwork
 from simulation.records.judge import RecordJudge
 from simulation.records.mutants import FAITHFUL, RecordMutant
 from simulation.records.plan import RecordPlan
-from simulation.ring.world import StormyNetwork
 
 TIMEOUT_S = 0.15
 DISK_US = (50, 20_000)
@@ -230,8 +230,6 @@ class RecordWorld(World):
         if mutant.drifts:
             self.drift(first, 0)
 
-    # -------------------------------------------------------------- nodes
-
     def _new_replica(self, number: int) -> Replica:
         self._started += 1
         return Replica(self.addresses[number], self._started)
@@ -304,8 +302,6 @@ class RecordWorld(World):
 
     def in_words(self, message: object) -> str:
         return str(message)
-
-    # -------------------------------------------------------------- what nodes find on the ring
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]:
         yield from ()

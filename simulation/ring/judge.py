@@ -28,6 +28,7 @@ from map_reduce.ring.invariants import (
 )
 from map_reduce.ring.member import Fingers, RingMember
 from simulation.ring.settled import Circle, fill, has_fingers
+from simulation.verdict import Violation
 
 if TYPE_CHECKING:
     from simulation.ring.process import MemberProcess
@@ -42,6 +43,7 @@ after every k changes."""
 FLAWS_TOLD = 8
 """Most flaws that are listed for a ring."""
 
+
 GRACE_ROUNDS = 3
 """Rounds after its own pause in which a member judges no other (F1)."""
 
@@ -53,10 +55,6 @@ class FalseDeath(NamedTuple):
     by: Member
     member: Member
     stopped: bool  # its process was paused then, or shortly before
-
-
-class Violation(Exception):
-    """A condition that must always hold is false; the text says which."""
 
 
 class RingJudge:
@@ -276,9 +274,6 @@ def _sources(message: object, before: Neighbours | None) -> set[Member]:
     if isinstance(message, Neighbours):
         return {message.member, *(message.successors if before is None else ())}
     return set()
-
-
-# ------------------------------------------------------------------ rules about steps
 
 
 def state_of(member: RingMember) -> Neighbours:

@@ -2,85 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import ClusterError
-from map_reduce.messages import Account, Message
+from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
+from simulation.ring.detectors import Oracle
 
 if TYPE_CHECKING:
     from simulation.ring.world import RingWorld
 
+
 JOIN_RETRY_US = 300_000
-
-
-class Certain(Detector):
-    """A failure detector that is never wrong, and ignores evidence from others."""
-
-    def __init__(self) -> None:
-        """Remember nothing."""
-
-    def tick(self) -> Collection[Member]:
-        return ()
-
-    def heard(self, member: Member) -> None: ...
-
-    def failed(self, member: Member, *, refused: bool = False) -> None: ...
-
-    def left(self, member: Member) -> None: ...
-
-    def told(self, by: Member, account: Account) -> None: ...
-
-    def refuted(self, member: Member) -> None: ...
-
-    def abstains(self, by: Member) -> None: ...
-
-    def missed(self) -> None: ...
-
-    def account(self, member: Member) -> Account:
-        return Account(member, None, failing=False, refused=False, ended=self.ended(member))
-
-    def heard_s(self, member: Member) -> float | None:
-        return None
-
-    def silent_since_s(self, member: Member) -> float | None:
-        return None
-
-    def isolated(self) -> bool:
-        return False
-
-    def doubted(self) -> tuple[Member, ...]:
-        return ()
-
-    def ended(self, member: Member) -> bool:
-        """Whether the member is down."""
-        raise NotImplementedError
-
-    def suspects(self, member: Member) -> bool:
-        return self.ended(member)
-
-    def dead(self, member: Member) -> bool:
-        return self.ended(member)
-
-    def living(self, members: Iterable[Member]) -> list[Member]:
-        return [member for member in members if not self.dead(member)]
-
-
-class Oracle(Certain):
-    """Knows deaths at once: every member that is not up is dead."""
-
-    def __init__(self, is_up: Callable[[Member], bool]) -> None:
-        self._is_up = is_up
-
-    def ended(self, member: Member) -> bool:
-        return not self._is_up(member)
-
-    suspects = dead = ended
 
 
 class MemberProcess(Host):

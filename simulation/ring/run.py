@@ -10,10 +10,11 @@ from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
-from simulation.command import Verdict
-from simulation.ring.judge import Violation
+from simulation.network import befall
 from simulation.ring.plan import Kind, RingPlan, Settings
-from simulation.ring.world import RingWorld, befall, state_in_words
+from simulation.ring.trace import state_in_words
+from simulation.ring.world import RingWorld
+from simulation.verdict import Verdict, Violation
 
 QUIET_STEP_S = 1
 FINAL_LOOKUPS = 20

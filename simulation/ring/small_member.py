@@ -16,8 +16,8 @@ from map_reduce.messages import Message, Neighbours
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.member import RingMember, Standing
 from map_reduce.transport import Ask
+from simulation.ring.detectors import Certain, Oracle
 from simulation.ring.judge import state_of
-from simulation.ring.process import Certain, Oracle
 
 Stabilize = Generator[Ask, Message, None]
 

@@ -152,8 +152,6 @@ class SmallRing:
         self._wrong: dict[Small, list[str]] = {}
         self._ideal: dict[Small, bool] = {}
 
-    # -------------------------------------------------------------- states
-
     def start(self) -> Small:
         """One member alone, or, if settled, all members in the ideal ring."""
         members = self._members if self._settled else self._members[:1]
@@ -211,8 +209,6 @@ class SmallRing:
         """The number of each member's place."""
         lives = self._lives.values
         return tuple([lives[n].place if n >= 0 else n for n in state])
-
-    # -------------------------------------------------------------- steps
 
     def steps(self, state: Small) -> Iterator[tuple[Label, Small]]:
         """All possible next steps, and the state after each."""
@@ -378,8 +374,6 @@ class SmallRing:
         except ClusterError:
             return OUTSIDE
         return self._enrol(at_rest(member))
-
-    # -------------------------------------------------------------- numbers
 
     def _enrol(self, local: Local) -> int:
         number = self._locals.number(local.key(), local)

@@ -6,15 +6,16 @@ from collections.abc import Iterator
 from itertools import count
 from typing import cast
 
-from map_reduce.messages import FindSuccessor, Leaving, Neighbours, Notify, Pong, Route
+from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
-from map_reduce.ring.member import RingMember, RingState, Standing
-from map_reduce.testing.simulator.plan import Act
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Network, World
+from map_reduce.ring.member import RingMember, Standing
+from map_reduce.testing.simulator.world import SECOND_US, Draws, World
+from simulation.network import StormyNetwork
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import Settings
 from simulation.ring.process import MemberProcess
 from simulation.ring.settled import settle
+from simulation.ring.trace import in_words, state_in_words
 
 NAMES = "abcdefghijkl"
 
@@ -27,127 +28,6 @@ def in_ring_order(number: int) -> tuple[Address, ...]:
 def _address_in_arc(host: str, arc: int, arcs: int) -> Address:
     addresses = (Address(host, port) for port in count(1))
     return next(a for a in addresses if a.identifier * arcs // RING_SIZE == arc)
-
-
-# ------------------------------------------------------------------ for readable traces
-
-
-def in_words(message: object) -> str:
-    """A message of the ring on one line."""
-    name = type(message).__name__
-    match message:
-        case Neighbours(_, predecessor, successors):
-            return f"{name}: {_place(predecessor, successors)}"
-        case Route(owns, members):
-            return f"{name}: {'mine, then' if owns else 'ask'} {_hosts(members)}"
-        case Notify(member) | Leaving(member) | Pong(member):
-            return f"{name} {member.address.host}"
-        case FindSuccessor():
-            return name
-        case _:
-            return name
-
-
-def state_in_words(state: RingState) -> str:
-    """A member's place on one line."""
-    if not state.joined:
-        return f"{state.me.address.host} is {state.standing.value}"
-    cut_off = ", cut off" if state.cut_off else ""
-    return f"{state.me.address.host}: {_place(state.predecessor, state.successors)}{cut_off}"
-
-
-def _place(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
-    before = predecessor.address.host if predecessor else "?"
-    return f"{before} ← · → {_hosts(successors)}"
-
-
-def _hosts(members: tuple[Member, ...]) -> str:
-    return " ".join(member.address.host for member in members) or "nobody"
-
-
-# ------------------------------------------------------------------ faults of any simulated world
-
-
-STORM_DELAY_US = (200, 700_000)
-STORM_LOSS = 0.25
-STORM_DOUBLE = 0.2
-
-
-class StormyNetwork(Network):
-    """A network with storms and splits, and connections that are cut in one direction. Clients have
-    number -1 and are never cut off."""
-
-    def __init__(self, draws: Draws) -> None:
-        super().__init__(draws)
-        self._splits: list[frozenset[int]] = []
-        self._storms = 0
-
-    def deafen(self, sender: int, receiver: int) -> None:
-        self._deaf.append((sender, receiver))
-
-    def undeafen(self, sender: int, receiver: int) -> None:
-        self._deaf.remove((sender, receiver))
-
-    def split(self, part: frozenset[int]) -> None:
-        self._splits.append(part)
-
-    def unsplit(self, part: frozenset[int]) -> None:
-        self._splits.remove(part)
-
-    def storm(self) -> None:
-        self._storms += 1
-
-    def calm(self) -> None:
-        self._storms -= 1
-
-    def heal(self) -> None:
-        super().heal()
-        self._splits.clear()
-        self._storms = 0
-
-    def fate(self, sender: int, receiver: int) -> tuple[int, ...]:
-        if sender == receiver or not (self._splits or self._storms):
-            return super().fate(sender, receiver)
-        apart = min(sender, receiver) >= 0 and any(
-            (sender in part) != (receiver in part) for part in self._splits
-        )
-        if apart or (sender, receiver) in self._deaf:
-            return ()
-        draws = self._draws
-        if not self._storms:
-            return super().fate(sender, receiver)
-        if draws.chance(STORM_LOSS):
-            return ()
-        delay_us = draws.heavy_tailed(*STORM_DELAY_US)
-        if draws.chance(STORM_DOUBLE):
-            return delay_us, draws.heavy_tailed(*STORM_DELAY_US)
-        return (delay_us,)
-
-
-def befall(world: World, act: Act) -> bool:
-    """Carry out an act that any world knows; return False for other kinds."""
-    network = world.network
-    assert isinstance(network, StormyNetwork)
-    match act.kind:
-        case "pause":  # (node,) is paused for the duration
-            if (host := world.host(act.nodes[0])) is not None:
-                host.pause(act.duration_us)
-        case "deafen":  # (from, to): no message arrives this way for the duration
-            network.deafen(*act.nodes)
-            world.at(act.duration_us, None, network.undeafen, *act.nodes)
-        case "split":  # these nodes and the others are cut off from each other for the duration
-            part = frozenset(act.nodes)
-            network.split(part)
-            world.at(act.duration_us, None, network.unsplit, part)
-        case "storm":  # messages are lost, doubled and slow for the duration
-            network.storm()
-            world.at(act.duration_us, None, network.calm)
-        case _:
-            return False
-    return True
-
-
-# ------------------------------------------------------------------ the world of a ring
 
 
 class RingWorld(World):

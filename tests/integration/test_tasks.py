@@ -93,9 +93,6 @@ def test_a_wrong_use_of_counters_names_the_line_of_code(server):
     assert "in wrong" in str(caught.value)
 
 
-# ------------------------------------------------------------------ bad records
-
-
 def deeds(number, item):
     """What some items do to the process that maps them."""
     if item == "raise":
@@ -201,9 +198,6 @@ def test_lines_of_a_file_that_cannot_be_decoded(server, tmp_path):
     ]
 
 
-# ------------------------------------------------------------------ bad tasks
-
-
 def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server, tmp_path):
     attempts = tmp_path / "attempts"
 
@@ -289,9 +283,6 @@ def test_memory_that_grows_step_by_step_is_bounded(server):
     with pytest.raises(MapError) as caught:
         server.startup([0], growing, sum_of, options=Options(memory_mb_max=200)).result(WAIT_S)
     assert isinstance(caught.value.original, MemoryError)
-
-
-# ------------------------------------------------------------------ and the master dies
 
 
 @pytest.mark.slow

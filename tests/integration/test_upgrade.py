@@ -101,8 +101,6 @@ def test_a_data_folder_of_0_1_0_is_taken_over(released: Path, tmp_path: Path) ->
     assert (sorted(results.splitlines()), status) == (['["a", 1]', '["b", 2]'], 0)
 
 
-# ---------------------------------------------------------------------- from this version on
-
 LATER = "9.9.9"
 NODES = 4
 

@@ -83,9 +83,6 @@ def links(page: Path) -> list[tuple[Path, str]]:
     return [((page.parent / path).resolve() if path else page, mark[1:]) for path, mark in found]
 
 
-# ------------------------------------------------------------------ the pages together
-
-
 @each_page()
 def test_links_and_anchors_lead_somewhere(page):
     for target, anchor in links(page):
@@ -122,9 +119,6 @@ def test_the_readme_is_read_in_two_minutes():
 def test_pages_say_what_is_and_not_what_was(page):
     text = without_code(page.read_text(encoding="utf-8"))
     assert not [found[0] for found in DIARY.finditer(text)]
-
-
-# ------------------------------------------------------------------ examples
 
 
 @pytest.fixture
@@ -248,9 +242,6 @@ def test_the_tutorial_gives_what_is_stored_in_it():
     assert json.loads(done.stdout) == stored
 
 
-# ------------------------------------------------------------------ everything has its place
-
-
 def flags():
     """Every command with its flags, but for those that are not for people."""
     todo = [("map-reduce", _parser())]
@@ -287,9 +278,6 @@ def test_every_error_is_described():
     kinds = [name for name, kind in vars(errors).items() if isinstance(kind, type)]
     raised = [name for name in kinds if issubclass(getattr(errors, name), Exception)]
     assert not [name for name in raised if f"`{name}`" not in text]
-
-
-# ------------------------------------------------------------------ these checks themselves
 
 
 def test_the_checks_see_what_they_are_for(tmp_path):

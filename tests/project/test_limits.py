@@ -89,9 +89,6 @@ def test_a_limit_is_that_of_the_code(what: str, numbers: list[int]) -> None:
     assert said[: len(numbers)] == numbers
 
 
-# ------------------------------------------------------------------ just past it
-
-
 @contextmanager
 def at_most(mib: int) -> Iterator[None]:
     """Refuse this process more memory than ``mib`` beyond what it has."""

@@ -281,9 +281,6 @@ def test_yardstick_counts_right(tmp_path: Path, how: str) -> None:
     assert json.loads(result.stdout) == Counter(text.split())
 
 
-# ------------------------------------------------------------------ containers, without any
-
-
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

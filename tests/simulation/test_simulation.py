@@ -10,10 +10,10 @@ import pytest
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import shrink
 from simulation.__main__ import main
-from simulation.command import Verdict
 from simulation.ring import mutants
 from simulation.ring.plan import Settings, draw_plan
 from simulation.ring.run import carry_out
+from simulation.verdict import Verdict
 
 TRACES = {True: "9d670ff4f1ee267e8957f5eb4dd7c5e4", False: "d015c2054393e25abfbf97f169ef4ee2"}
 """Of seed 7: equal on every version of Python."""

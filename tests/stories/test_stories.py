@@ -15,7 +15,8 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.ring.plan import Kind, RingPlan, Settings
 from simulation.ring.run import perform_act
-from simulation.ring.world import RingWorld, in_ring_order, state_in_words
+from simulation.ring.trace import state_in_words
+from simulation.ring.world import RingWorld, in_ring_order
 
 HERE = Path(__file__).parent
 REWRITE = bool(os.environ.get("MR_REWRITE_STORIES"))

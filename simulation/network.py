@@ -1,0 +1,88 @@
+"""Inject the faults that any simulated world can have: pauses, storms and cut connections."""
+
+from __future__ import annotations
+
+from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.world import Draws, Network, World
+
+STORM_DELAY_US = (200, 700_000)
+
+
+STORM_LOSS = 0.25
+
+
+STORM_DOUBLE = 0.2
+
+
+class StormyNetwork(Network):
+    """A network with storms and splits, and connections that are cut in one direction. Clients have
+    number -1 and are never cut off."""
+
+    def __init__(self, draws: Draws) -> None:
+        super().__init__(draws)
+        self._splits: list[frozenset[int]] = []
+        self._storms = 0
+
+    def deafen(self, sender: int, receiver: int) -> None:
+        self._deaf.append((sender, receiver))
+
+    def undeafen(self, sender: int, receiver: int) -> None:
+        self._deaf.remove((sender, receiver))
+
+    def split(self, part: frozenset[int]) -> None:
+        self._splits.append(part)
+
+    def unsplit(self, part: frozenset[int]) -> None:
+        self._splits.remove(part)
+
+    def storm(self) -> None:
+        self._storms += 1
+
+    def calm(self) -> None:
+        self._storms -= 1
+
+    def heal(self) -> None:
+        super().heal()
+        self._splits.clear()
+        self._storms = 0
+
+    def fate(self, sender: int, receiver: int) -> tuple[int, ...]:
+        if sender == receiver or not (self._splits or self._storms):
+            return super().fate(sender, receiver)
+        apart = min(sender, receiver) >= 0 and any(
+            (sender in part) != (receiver in part) for part in self._splits
+        )
+        if apart or (sender, receiver) in self._deaf:
+            return ()
+        draws = self._draws
+        if not self._storms:
+            return super().fate(sender, receiver)
+        if draws.chance(STORM_LOSS):
+            return ()
+        delay_us = draws.heavy_tailed(*STORM_DELAY_US)
+        if draws.chance(STORM_DOUBLE):
+            return delay_us, draws.heavy_tailed(*STORM_DELAY_US)
+        return (delay_us,)
+
+
+def befall(world: World, act: Act) -> bool:
+    """Carry out an act that any world knows; return False for other kinds."""
+    network = world.network
+    assert isinstance(network, StormyNetwork)
+    match act.kind:
+        case "pause":  # (node,) is paused for the duration
+            if (host := world.host(act.nodes[0])) is not None:
+                host.pause(act.duration_us)
+        case "deafen":  # (from, to): no message arrives this way for the duration
+            network.deafen(*act.nodes)
+            world.at(act.duration_us, None, network.undeafen, *act.nodes)
+        case "split":  # these nodes and the others are cut off from each other for the duration
+            part = frozenset(act.nodes)
+            network.split(part)
+            world.at(act.duration_us, None, network.unsplit, part)
+        case "storm":  # messages are lost, doubled and slow for the duration
+            network.storm()
+            world.at(act.duration_us, None, network.calm)
+        case _:
+            return False
+    return True

@@ -1,0 +1,40 @@
+"""Describe the ring's messages and states for readable traces."""
+
+from __future__ import annotations
+
+from map_reduce.messages import FindSuccessor, Leaving, Neighbours, Notify, Pong, Route
+from map_reduce.messages.identifiers import Member
+from map_reduce.ring.member import RingState
+
+
+def in_words(message: object) -> str:
+    """A message of the ring on one line."""
+    name = type(message).__name__
+    match message:
+        case Neighbours(_, predecessor, successors):
+            return f"{name}: {_place(predecessor, successors)}"
+        case Route(owns, members):
+            return f"{name}: {'mine, then' if owns else 'ask'} {_hosts(members)}"
+        case Notify(member) | Leaving(member) | Pong(member):
+            return f"{name} {member.address.host}"
+        case FindSuccessor():
+            return name
+        case _:
+            return name
+
+
+def state_in_words(state: RingState) -> str:
+    """A member's place on one line."""
+    if not state.joined:
+        return f"{state.me.address.host} is {state.standing.value}"
+    cut_off = ", cut off" if state.cut_off else ""
+    return f"{state.me.address.host}: {_place(state.predecessor, state.successors)}{cut_off}"
+
+
+def _place(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
+    before = predecessor.address.host if predecessor else "?"
+    return f"{before} ← · → {_hosts(successors)}"
+
+
+def _hosts(members: tuple[Member, ...]) -> str:
+    return " ".join(member.address.host for member in members) or "nobody"
