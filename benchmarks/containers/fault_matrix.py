@@ -46,7 +46,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import container_hurting as hurting
+from containers import fault_injection
 
 from containers.docker_cluster import ROOT, Cluster, Container, docker
 from containers.fault_injection import FAULTS
@@ -247,11 +247,11 @@ class Ring:
             order = draw.sample(self.nodes, len(self.nodes))
             half = order[: len(order) // 2], order[len(order) // 2 :]
             told.append(f"{client.waited_s():6.1f} s  {_names(half[0])} | {_names(half[1])}")
-            hurting.cut(*half)
+            fault_injection.cut(*half)
             try:
-                yield lambda: hurting.packets_cut(half[0]), PARTITION_S
+                yield lambda: fault_injection.packets_cut(half[0]), PARTITION_S
             finally:
-                hurting.mend(*half)
+                fault_injection.mend(*half)
             return
         lasts_s = draw.choice((None, LASTS_S))
         victims = self._victims(column, draw, client)
@@ -259,7 +259,7 @@ class Ring:
         pairs = [(FAULTS[name], one) for name, one in zip(names, victims, strict=True)]
         for name, one in zip(names, victims, strict=True):
             told.append(f"{client.waited_s():6.1f} s  {name} {one.name}, {lasts_s or 'to the end'}")
-        done: list[tuple[hurting.Fault, Container]] = []
+        done: list[tuple[fault_injection.Fault, Container]] = []
         try:
             for fault, one in pairs:
                 fault.hurt(one)

@@ -18,18 +18,41 @@ and, within a bounded time after the last event:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from map_reduce.blocks.transfer import Stored
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.ring.lookup import majority
+from map_reduce.ring.member import RingMember
+from simulation.blocks.disk import Disk
 from simulation.verdict import Violation
 
-if TYPE_CHECKING:
-    from simulation.blocks.process import BlockProcess
-    from simulation.blocks.world import BlockWorld
+
+class JudgedHolder(Protocol):
+    """The part of a node's process that the judge sees."""
+
+    number: int
+    ring: RingMember
+    disk: Disk
+
+    def knows_end_of(self, name: str) -> bool: ...
+
+
+class JudgedDisks(Protocol):
+    """The part of a world with blocks that the judge sees."""
+
+    disks: list[Disk]
+    replicas: int
+    now_us: int
+
+    def now_s(self) -> float: ...
+
+    def node(self, number: int) -> JudgedHolder | None: ...
+
+    def nodes(self) -> Sequence[JudgedHolder]: ...
 
 
 @dataclass
@@ -57,7 +80,7 @@ class Story:
 class BlockJudge:
     """Observes every added and removed copy."""
 
-    def __init__(self, world: BlockWorld) -> None:
+    def __init__(self, world: JudgedDisks) -> None:
         self._world = world
         self.stories: dict[str, Story] = {}
         self._ended_jobs: dict[str, bool] = {}
@@ -229,6 +252,6 @@ class BlockJudge:
         ]
 
 
-def _named(processes: list[BlockProcess]) -> str:
+def _named(processes: Sequence[JudgedHolder]) -> str:
     members: list[Member] = [process.ring.me for process in processes]
     return " ".join(sorted(member.address.host for member in members))

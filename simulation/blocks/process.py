@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
-from map_reduce.blocks.repair import Repair
+from map_reduce.blocks.repair import Repair, RepairPace
 from map_reduce.blocks.repair_plan import BlockKeeper
 from map_reduce.blocks.store import BlockStore
 from map_reduce.blocks.transfer import UseDisk, Wait
@@ -20,14 +21,14 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.node import answers_about_blocks
-from map_reduce.testing.simulator.world import SECOND_US, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Sleep, VirtualProcess
 from map_reduce.transport import Ask, translated
 from simulation.blocks.disk import Disk, Store
+from simulation.blocks.judge import BlockJudge
+from simulation.blocks.mutants import BlockMutant
 from simulation.blocks.user import asked
 from simulation.ring.process import MemberProcess
-
-if TYPE_CHECKING:
-    from simulation.blocks.world import BlockWorld
+from simulation.ring.world import RingWorld
 
 T = TypeVar("T")
 
@@ -46,12 +47,28 @@ class _NoThreads(NamedTuple):
         raise AssertionError(f"{ask} takes its time")
 
 
+class DiskWorld(RingWorld):
+    """The world as a process with blocks needs it; ``world.py`` implements it."""
+
+    mutant: BlockMutant
+    replicas: int
+    piece_bytes: int
+    pace: RepairPace
+    disks: list[Disk]
+    disk_draws: Draws
+    blocks: BlockJudge
+
+    @abstractmethod
+    def end(self, number: int, *, disk_lost: bool = False, in_order: bool = False) -> None:
+        """End the node's process."""
+
+
 class BlockProcess(MemberProcess):
     """One incarnation of a node."""
 
-    world: BlockWorld
+    world: DiskWorld
 
-    def __init__(self, world: BlockWorld, number: int, incarnation: int) -> None:
+    def __init__(self, world: DiskWorld, number: int, incarnation: int) -> None:
         super().__init__(world, number, incarnation)
         self.disk: Disk = world.disks[number]
         self.store = Store(self.disk, self._discards, checks=world.mutant.checks)

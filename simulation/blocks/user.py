@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, TypeVar
 
 from map_reduce.blocks.transfer import (
     Adopt,
@@ -22,16 +23,32 @@ from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
 from map_reduce.testing.simulator.world import AskNodes, VirtualProcess
 from map_reduce.transport import Ask, Procedure
+from simulation.blocks.disk import Store
+from simulation.blocks.mutants import BlockMutant
 
-if TYPE_CHECKING:
-    from simulation.blocks.process import BlockProcess
-    from simulation.blocks.world import BlockWorld
+T = TypeVar("T")
 
 PIECE_TIMEOUT_S = 4.0
 
 
+class TransferRules(Protocol):
+    """The settings of a world that decide how blocks are stored and read."""
+
+    mutant: BlockMutant
+    replicas: int
+    piece_bytes: int
+
+
+class NodeWithStore(Protocol):
+    """The node on which a user runs, and whose store it can use."""
+
+    store: Store
+
+    def on_disk(self, call: Callable[[], T]) -> VirtualProcess[T]: ...
+
+
 def storing(
-    world: BlockWorld, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
+    world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[Stored]:
     """Store a block on the line of its name. ``me``: the node that stores it."""
     members = yield from line
@@ -42,7 +59,7 @@ def storing(
 
 
 def reading(
-    world: BlockWorld, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
+    world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[None]:
     """Read a block; arguments as in :func:`storing`."""
     if me is None or not (yield from read_own(ref, me)):
@@ -68,7 +85,7 @@ class User:
         process: the node whose own store can be used.
     """
 
-    def __init__(self, data: bytes = b"", process: BlockProcess | None = None) -> None:
+    def __init__(self, data: bytes = b"", process: NodeWithStore | None = None) -> None:
         self.data = data
         self._process = process
 
@@ -91,7 +108,7 @@ class User:
                 return (yield from self._process.on_disk(adopt))
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
-    def _take_own(self, ref: BlockRef, process: BlockProcess) -> VirtualProcess[bool]:
+    def _take_own(self, ref: BlockRef, process: NodeWithStore) -> VirtualProcess[bool]:
         try:
             data, _ = yield from process.on_disk(partial(process.store.read, ref.name, 0, 1 << 30))
         except BlockMissingError:

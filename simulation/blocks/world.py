@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from map_reduce.blocks.repair import RepairPace
 from map_reduce.blocks.service import STORE_RETRY_S, STORE_S_MAX
@@ -15,16 +15,13 @@ from map_reduce.testing.simulator.world import SECOND_US, WRITTEN, Draws, Sleep,
 from map_reduce.transport import Procedure, translated
 from simulation.blocks.disk import Disk
 from simulation.blocks.judge import BlockJudge
-from simulation.blocks.process import BlockProcess
+from simulation.blocks.mutants import BlockMutant
+from simulation.blocks.plan import BlockPlan
+from simulation.blocks.process import BlockProcess, DiskWorld
 from simulation.blocks.user import User, storing
-from simulation.ring.world import RingWorld
-
-if TYPE_CHECKING:
-    from simulation.blocks.mutants import BlockMutant
-    from simulation.blocks.plan import BlockPlan
 
 
-class BlockWorld(RingWorld):
+class BlockWorld(DiskWorld):
     """The complete state of one run."""
 
     def __init__(self, plan: BlockPlan, mutant: BlockMutant, *, readable: bool = False) -> None:

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from map_reduce.messages import Neighbours, Notify
-from map_reduce.messages.identifiers import Member
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ring.invariants import (
     RingStates,
     broken,
@@ -27,13 +27,9 @@ from map_reduce.ring.invariants import (
     rings,
 )
 from map_reduce.ring.member import Fingers, RingMember
+from simulation.ring.plan import Settings
 from simulation.ring.settled import Circle, fill, has_fingers
 from simulation.verdict import Violation
-
-if TYPE_CHECKING:
-    from simulation.ring.process import MemberProcess
-    from simulation.ring.world import RingWorld
-
 
 SMALL_MEMBERS = 32
 """Rings up to this size are checked completely after every change; a ring of k times this size
@@ -48,6 +44,36 @@ GRACE_ROUNDS = 3
 """Rounds after its own pause in which a member judges no other (F1)."""
 
 
+class JudgedMember(Protocol):
+    """The part of a node's process that the judge sees."""
+
+    ring: RingMember
+    up: bool
+    rounds: int
+    rounds_at_pause: int
+    believed: dict[Address, tuple[int, int, bool]]
+
+
+class JudgedRing(Protocol):
+    """The part of a ring's world that the judge sees."""
+
+    settings: Settings
+    now_us: int
+
+    @property
+    def addresses(self) -> Collection[Address]: ...
+
+    def now_s(self) -> float: ...
+
+    def processes(self) -> Iterator[JudgedMember]: ...
+
+    def is_up(self, member: Member) -> bool: ...
+
+    def stopped_lately(self, member: Member) -> bool: ...
+
+    def views_on_their_way(self) -> Iterator[tuple[Member, Neighbours]]: ...
+
+
 class FalseDeath(NamedTuple):
     """A live member was declared dead."""
 
@@ -60,7 +86,7 @@ class FalseDeath(NamedTuple):
 class RingJudge:
     """Observes every step of a world."""
 
-    def __init__(self, world: RingWorld) -> None:
+    def __init__(self, world: JudgedRing) -> None:
         self._world = world
         self._states: dict[Member, Neighbours] = {}
         self._principals: frozenset[Member] = frozenset()
@@ -75,7 +101,7 @@ class RingJudge:
             self._states.update((ring.me, state_of(ring)) for ring in rings)
             self._raise(self._wrong_with_the_whole())
 
-    def stepped(self, process: MemberProcess, message: object) -> None:
+    def stepped(self, process: JudgedMember, message: object) -> None:
         """A step of ``process`` has ended, which handled ``message``.
 
         Raises:
@@ -107,7 +133,7 @@ class RingJudge:
             wrong.append("R5: no principal is left")
         return wrong
 
-    def view_is(self, process: MemberProcess) -> None:
+    def view_is(self, process: JudgedMember) -> None:
         """At the start of a process's round: check its beliefs about each member, in a small ring.
 
         Raises:
@@ -125,7 +151,7 @@ class RingJudge:
                 self._raise([f"F2: {process.ring.me} believes again {told}, which was refuted"])
             process.believed[address] = rank
 
-    def judged_dead(self, process: MemberProcess, member: Member) -> None:
+    def judged_dead(self, process: JudgedMember, member: Member) -> None:
         """The process's detector has declared the member dead.
 
         Raises:
@@ -140,7 +166,7 @@ class RingJudge:
                 FalseDeath(self._world.now_us, process.ring.me, member, stopped)
             )
 
-    def may_lose(self, process: MemberProcess) -> bool:
+    def may_lose(self, process: JudgedMember) -> bool:
         """Whether the protocol must survive the end of this process now."""
         victim = process.ring.me
         if not process.ring.joined:
@@ -159,7 +185,7 @@ class RingJudge:
             for asker, view in self._world.views_on_their_way()
         ]
 
-    def lost(self, process: MemberProcess) -> None:
+    def lost(self, process: JudgedMember) -> None:
         """The process crashed or left."""
         self._states.pop(process.ring.me, None)
         self._principals = self._principals - {process.ring.me}
@@ -172,7 +198,7 @@ class RingJudge:
         wrong = list(islice(self._untrue(processes, circle), FLAWS_TOLD))
         return wrong or flaws(self.ring(), self._world.settings.successors_max)[:FLAWS_TOLD]
 
-    def _untrue(self, processes: Collection[MemberProcess], circle: Circle) -> Iterator[str]:
+    def _untrue(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
         """The false beliefs of processes."""
         yield from (f"{p.ring.me} has not joined" for p in processes if not p.ring.joined)
         yield from (f"{p.ring.me} is cut off" for p in processes if p.ring.cut_off)

@@ -2,31 +2,50 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
+from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import Detector
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess, World
 from simulation.ring.detectors import Oracle
-
-if TYPE_CHECKING:
-    from simulation.ring.world import RingWorld
-
+from simulation.ring.judge import RingJudge
+from simulation.ring.plan import Settings
 
 JOIN_RETRY_US = 300_000
+
+
+class MemberWorld(World, ABC):
+    """The world as a member's process needs it; ``world.py`` implements it.
+
+    This is not a Protocol, because a :class:`Host` must live in a :class:`World`.
+    """
+
+    settings: Settings
+    kind: type[RingMember]
+    judge: RingJudge
+
+    @abstractmethod
+    def is_up(self, member: Member) -> bool:
+        """Whether this incarnation is up and has not left."""
+
+    @abstractmethod
+    def tell_state(self, process: MemberProcess) -> None:
+        """Add a line to the trace if the member's place has changed."""
 
 
 class MemberProcess(Host):
     """One incarnation of a node."""
 
-    world: RingWorld
+    world: MemberWorld
 
-    def __init__(self, world: RingWorld, number: int, incarnation: int) -> None:
+    def __init__(self, world: MemberWorld, number: int, incarnation: int) -> None:
         settings = world.settings
         me = Member(world.addresses[number], incarnation)
         super().__init__(world, number, me)

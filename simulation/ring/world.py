@@ -1,4 +1,4 @@
-"""Simulate the members of a ring: their addresses, the faults that befall them, their traces."""
+"""Simulate all members of a ring."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import cast
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
 from map_reduce.ring.member import RingMember, Standing
-from map_reduce.testing.simulator.world import SECOND_US, Draws, World
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.network import StormyNetwork
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import Settings
-from simulation.ring.process import MemberProcess
+from simulation.ring.process import MemberProcess, MemberWorld
 from simulation.ring.settled import settle
 from simulation.ring.trace import in_words, state_in_words
 
@@ -30,7 +30,7 @@ def _address_in_arc(host: str, arc: int, arcs: int) -> Address:
     return next(a for a in addresses if a.identifier * arcs // RING_SIZE == arc)
 
 
-class RingWorld(World):
+class RingWorld(MemberWorld):
     """The complete state of one run."""
 
     def __init__(
