@@ -16,7 +16,7 @@ from simulation.command import Case
 from simulation.ring import mutants
 from simulation.ring.explore import explore
 from simulation.ring.plan import RingPlan, Settings, draw_plan
-from simulation.ring.run import carry_out
+from simulation.ring.run import run_plan
 from simulation.ring.small_ring import SmallRing
 from simulation.ring.world import in_ring_order
 
@@ -38,15 +38,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     if flags.explore:
         return _explore(flags)
-    return command.obey(flags, partial(_case, settings))
+    return command.run_command(flags, partial(_case, settings))
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Run rings in virtual time under faults. One seed decides everything."
-    parser = command.parser(COMMAND, about)
+    description = "Run rings in virtual time under faults. One seed decides everything."
+    parser = command.parser(COMMAND, description)
     parser.add_argument("--members", type=command.at_least(2), default=8, help="nodes (default 8)")
     parser.add_argument(
-        "--placed", type=int, default=0, help="so many are an ideal ring already (default 0)"
+        "--placed", type=int, default=0, help="this many are an ideal ring already (default 0)"
     )
     parser.add_argument(
         "--view", type=int, default=MEMBERS_MAX, help=f"members in a view (default {MEMBERS_MAX})"
@@ -68,7 +68,7 @@ def _parser() -> argparse.ArgumentParser:
         "Seeds take turns at views of 64 and of all, and at exact detectors and real ones",
     )
     small = parser.add_argument_group("every interleaving of a small ring, instead of seeds")
-    small.add_argument("--explore", type=int, metavar="STATES", help="until so many are seen")
+    small.add_argument("--explore", type=int, metavar="STATES", help="until this many are seen")
     small.add_argument("--no-crashes", dest="crashes", action="store_false")
     small.add_argument("--wrong-drops", action="store_true", help="live successors are dropped")
     small.add_argument("--late-replies", action="store_true", help="answers arrive later")
@@ -77,7 +77,7 @@ def _parser() -> argparse.ArgumentParser:
         "--by-asking", action="store_true", help="deaths are learned by asking, not known at once"
     )
     small.add_argument("--settled", action="store_true", help="all are members from the start")
-    small.add_argument("--mutant", choices=sorted(_mutants()), help="take out one guard")
+    small.add_argument("--mutant", choices=sorted(_mutants()), help="take out one rule")
     return parser
 
 
@@ -112,9 +112,9 @@ def _explore(flags: argparse.Namespace) -> int:
 
 
 def _case(settings: Settings, seed: int, flags: argparse.Namespace) -> Case[RingPlan]:
-    one = Settings.of_a_thousand(seed) if flags.thousand else replace(settings, seed=seed)
-    run = partial(carry_out, one, readable=flags.trace)
-    return Case(f"{COMMAND} {one.flags()}", draw_plan(one), run)
+    seeded = Settings.thousand_members(seed) if flags.thousand else replace(settings, seed=seed)
+    run = partial(run_plan, seeded, readable=flags.trace)
+    return Case(f"{COMMAND} {seeded.flags()}", draw_plan(seeded), run)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Share the command lines of the simulators: flags, many seeds, replays, tables.
+"""Run a simulator from its command line, over many seeds or as a replay of one.
 
 A simulator draws a *plan* from a seed and runs it. :class:`Case` has a plan, the function that runs
 it, and the command that repeats it. A plan consists of acts, so a failing plan can be made smaller.
@@ -35,14 +35,16 @@ P = TypeVar("P", bound=Plan)
 class Case(Generic[P]):
     """A plan, the function that runs it or a part of it, and the command that repeats it."""
 
-    again: str
+    replay_command: str
     plan: P
     run: Callable[[P], Verdict]
 
 
-def parser(command: str, about: str, mutants: Collection[str] = ()) -> argparse.ArgumentParser:
+def parser(
+    command: str, description: str, mutants: Collection[str] = ()
+) -> argparse.ArgumentParser:
     """The common flags; with mutants, also flags to run one of them, or to tabulate all."""
-    flags = argparse.ArgumentParser(prog=command, description=about)
+    flags = argparse.ArgumentParser(prog=command, description=description)
     flags.add_argument("--seed", type=at_least(0), default=0, help="the first seed (default 0)")
     flags.add_argument("--seeds", type=at_least(1), default=1, help="how many seeds (default 1)")
     flags.add_argument("--minutes", type=float, help="stop then, whatever is left of the seeds")
@@ -80,16 +82,16 @@ def _numbers(text: str) -> tuple[int, ...]:
         raise argparse.ArgumentTypeError(message) from None
 
 
-CaseOf = Callable[[int, argparse.Namespace], Case[P]]
+CaseFactory = Callable[[int, argparse.Namespace], Case[P]]
 """Makes the case of a seed, with the other flags."""
 
 
 COLUMNS: Mapping[str, dict[str, object]] = {"seeds until something broke": {}}
 
 
-def obey(
+def run_command(
     flags: argparse.Namespace,
-    case_of: CaseOf[P],
+    make_case: CaseFactory[P],
     mutants: Iterable[str] = (),
     columns: Mapping[str, dict[str, object]] = COLUMNS,
 ) -> int:
@@ -99,14 +101,14 @@ def obey(
         columns: of the table of mutants: heads, and the flags that make the difference.
     """
     if getattr(flags, "table", False):
-        return print_table(("rule taken out", *columns), _rows(flags, case_of, mutants, columns))
+        return print_table(("rule taken out", *columns), _rows(flags, make_case, mutants, columns))
     if flags.trace or flags.keep is not None:
-        return _replay(case_of(flags.seed, flags), flags.keep)
+        return _replay(make_case(flags.seed, flags), flags.keep)
     began_s = time.perf_counter()
     total: Counter[str] = Counter()
     work: Counter[str] = Counter()
     for seed in range(flags.seed, flags.seed + flags.seeds):
-        case = case_of(seed, flags)
+        case = make_case(seed, flags)
         verdict = case.run(case.plan)
         if verdict.violation:
             report(case, verdict.violation, shrinks=flags.shrink)
@@ -127,19 +129,22 @@ def obey(
 
 def _rows(
     flags: argparse.Namespace,
-    case_of: CaseOf[P],
+    make_case: CaseFactory[P],
     mutants: Iterable[str],
     columns: Mapping[str, dict[str, object]],
 ) -> Iterator[Sequence[str]]:
     for name in mutants:
         others = (vars(flags) | {"mutant": name} | column for column in columns.values())
-        yield name, *(_until_found(argparse.Namespace(**other), case_of) for other in others)
+        yield (
+            name,
+            *(_seeds_until_found(argparse.Namespace(**other), make_case) for other in others),
+        )
 
 
-def _until_found(flags: argparse.Namespace, case_of: CaseOf[P]) -> str:
+def _seeds_until_found(flags: argparse.Namespace, make_case: CaseFactory[P]) -> str:
     """For a table: how many seeds it took to find a violation."""
     for tried in range(flags.seeds):
-        case = case_of(flags.seed + tried, flags)
+        case = make_case(flags.seed + tried, flags)
         if case.run(case.plan).violation:
             return str(tried + 1)
     return f"not in {flags.seeds}"
@@ -149,10 +154,12 @@ def _replay(case: Case[P], keep: Sequence[int] | None) -> int:
     """Print a plan, or some of its acts, and the result; return 1 if it failed."""
     plan = case.plan
     if keep is not None:
-        there = range(len(plan.acts))
-        if unknown := [number for number in keep if number not in there]:
-            told = f"--keep: no act {unknown[0]}; the plan has {len(there)}, counted from 0"
-            print(told, file=sys.stderr)
+        act_numbers = range(len(plan.acts))
+        if unknown := [number for number in keep if number not in act_numbers]:
+            message = (
+                f"--keep: no act {unknown[0]}; the plan has {len(act_numbers)}, counted from 0"
+            )
+            print(message, file=sys.stderr)
             return 2
         plan = plan.keeping(keep)
     print("\n".join([str(plan.keeping(())), *_acts(plan)]))
@@ -168,12 +175,14 @@ def _replay(case: Case[P], keep: Sequence[int] | None) -> int:
 def report(case: Case[P], violation: str, *, shrinks: bool) -> None:
     """Print the failure, the command that repeats it, and the smallest plan that still fails."""
     print(f"FAILED: {violation}")
-    print(f"  again: {case.again} --trace", flush=True)
+    print(f"  again: {case.replay_command} --trace", flush=True)
     if not shrinks:
         return
     plan = case.plan
-    kept = shrink(len(plan.acts), lambda some: case.run(plan.keeping(some)).violation is not None)
-    print(f"  smaller: {case.again} --trace --keep {','.join(map(str, kept))}")
+    kept = shrink(
+        len(plan.acts), lambda numbers: case.run(plan.keeping(numbers)).violation is not None
+    )
+    print(f"  smaller: {case.replay_command} --trace --keep {','.join(map(str, kept))}")
     print("\n".join(_acts(plan.keeping(kept))), flush=True)
 
 

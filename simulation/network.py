@@ -6,11 +6,7 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import Draws, Network, World
 
 STORM_DELAY_US = (200, 700_000)
-
-
 STORM_LOSS = 0.25
-
-
 STORM_DOUBLE = 0.2
 
 
@@ -65,7 +61,7 @@ class StormyNetwork(Network):
         return (delay_us,)
 
 
-def befall(world: World, act: Act) -> bool:
+def inject_fault(world: World, act: Act) -> bool:
     """Carry out an act that any world knows; return False for other kinds."""
     network = world.network
     assert isinstance(network, StormyNetwork)

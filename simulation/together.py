@@ -56,16 +56,16 @@ from map_reduce.testing.simulator.world import (
 )
 from map_reduce.transport import Ask, Procedure, refusal, translated
 from simulation import command
-from simulation.blocks.mutants import FAITHFUL
+from simulation.blocks.mutants import UNMUTATED
 from simulation.blocks.plan import BlockKind, BlockPlan
 from simulation.blocks.process import BlockProcess
 from simulation.blocks.run import BlockRun
-from simulation.blocks.user import User, reading
+from simulation.blocks.user import BlockUser, read_from_ring
 from simulation.blocks.world import BlockWorld
 from simulation.command import Case
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.work import MadeUpWork
-from simulation.records.world import CaredMemory, at_once
+from simulation.records.world import RepairedReplica, refuse_effect
 from simulation.ring.plan import Kind
 from simulation.verdict import Verdict
 
@@ -80,7 +80,7 @@ RELEASE_S_MAX = 10
 JOB_S_MAX = 120
 """The job must end so soon after the last fault."""
 
-MENU: tuple[str, ...] = (
+WEIGHTED_FAULTS: tuple[str, ...] = (
     *[Kind.CRASH] * 3,
     *[BlockKind.LOSE] * 3,
     *[Kind.LEAVE] * 2,
@@ -94,20 +94,20 @@ def draw_plan(seed: int) -> BlockPlan:
     """Draw some faults of a settled ring, with time to recover from each."""
     draws = Draws(seed, "together")
     nodes = draws.within(5, 7)
-    lasting = frozenset(node for node in range(nodes) if draws.chance(0.5))
+    persistent = frozenset(node for node in range(nodes) if draws.chance(0.5))
     acts: list[Act] = []
     at_us = draws.within(SECOND_US, 4 * SECOND_US)
     for _ in range(draws.within(0, 3)):
-        kind, node = draws.one_of(MENU), draws.below(nodes)
-        lasting_us = draws.heavy_tailed(SECOND_US // 5, 12 * SECOND_US)
+        kind, node = draws.one_of(WEIGHTED_FAULTS), draws.below(nodes)
+        duration_us = draws.heavy_tailed(SECOND_US // 5, 12 * SECOND_US)
         parties = {Kind.DEAFEN: (node, (node + 1) % nodes), Kind.STORM: ()}
-        goes = kind in (Kind.CRASH, Kind.LEAVE, BlockKind.LOSE)
-        acts.append(Act(at_us, kind, parties.get(kind, (node,)), 0 if goes else lasting_us))
-        if goes and draws.chance(0.7):
+        node_ends = kind in (Kind.CRASH, Kind.LEAVE, BlockKind.LOSE)
+        acts.append(Act(at_us, kind, parties.get(kind, (node,)), 0 if node_ends else duration_us))
+        if node_ends and draws.chance(0.7):
             others = tuple(other for other in range(nodes) if other != node)
-            acts.append(Act(at_us + lasting_us + SECOND_US, Kind.JOIN, (node, *others)))
+            acts.append(Act(at_us + duration_us + SECOND_US, Kind.JOIN, (node, *others)))
         at_us += draws.within(25 * SECOND_US, 35 * SECOND_US)
-    return BlockPlan(seed, nodes, REPLICAS, lasting, False, tuple(acts), at_us)
+    return BlockPlan(seed, nodes, REPLICAS, persistent, False, tuple(acts), at_us)
 
 
 class WholeNode(BlockProcess):
@@ -124,8 +124,8 @@ class WholeNode(BlockProcess):
         self.driver = VirtualDriver(self, Proposer(me), self, draws)
         self._record_answers = answers_about_records(self._keep_record, self.repair.deletions)
         self._care = RecordCare(
-            carry_out=at_once,
-            own=CaredMemory(self._acceptor),
+            carry_out=refuse_effect,
+            own=RepairedReplica(self._acceptor),
             ring=lambda: self.ring.members() or (),
             clock=world,
             members_max=REPLICAS,
@@ -135,8 +135,8 @@ class WholeNode(BlockProcess):
         self.jobs = JobService(
             world.cluster, self, self.driver, draws, SLOTS, self.nodes, self.store
         )
-        world.begin(self, self._look_after_records())
-        world.begin(self, self._follow_the_ring())
+        world.begin(self, self._repair_records())
+        world.begin(self, self._follow_ring())
 
     def handle(
         self, message: Message, sender: Member | None
@@ -154,13 +154,15 @@ class WholeNode(BlockProcess):
         effects = self._acceptor.handle(message)
         return None if effects is None else self._answer(effects)
 
-    def keeps(self, job_id: str) -> list[str]:
+    def remains_of_job(self, job_id: str) -> list[str]:
         """Return the names of all that this node has of a job."""
-        found = [name for name in self.disk.files if names.job_of(name) == job_id]
+        remains = [name for name in self.disk.files if names.job_of(name) == job_id]
         records = self._acceptor.all_held()
-        found += [one.name for one in records if one.state is not None and not one.buried_s]
+        remains += [
+            record.name for record in records if record.state is not None and not record.buried_s
+        ]
         lines = (*self.jobs.masters.lines(), *self.jobs.masters.watcher.lines())
-        return found + [f"the job in phase {line.progress.phase}" for line in lines]
+        return remains + [f"the job in phase {line.progress.phase}" for line in lines]
 
     def _answer(self, effects: tuple[ReplicaEffect, ...]) -> VirtualProcess[Message]:
         *written, reply = effects
@@ -172,7 +174,7 @@ class WholeNode(BlockProcess):
             assert isinstance(effect, Persist)
             self.disk.records[effect.held.name] = effect.held
 
-    def _look_after_records(self) -> VirtualProcess[None]:
+    def _repair_records(self) -> VirtualProcess[None]:
         while not self.leaving:
             yield Sleep(self._care.interval_s)
             yield from self.driver.carry_out(self._care.steps())
@@ -180,7 +182,7 @@ class WholeNode(BlockProcess):
     def nodes(self) -> tuple[NodeSlots, ...]:
         return tuple(NodeSlots(member, SLOTS) for member in self.ring.members() or ())
 
-    def _follow_the_ring(self) -> VirtualProcess[None]:
+    def _follow_ring(self) -> VirtualProcess[None]:
         seen = self.nodes()
         while True:
             yield Sleep(1.0)
@@ -192,9 +194,9 @@ class WholeNode(BlockProcess):
         return self.ring.lookup(place)
 
     def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]:
-        user = User(b"", self)
+        user = BlockUser(b"", self)
         line = self.ring.lookup(identifier_of(ref.name))
-        yield from translated(reading(self.world, line, ref, self.ring.me), user.grant)
+        yield from translated(read_from_ring(self.world, line, ref, self.ring.me), user.grant)
         return user.data
 
     def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]:
@@ -219,7 +221,7 @@ class WholeWorld(BlockWorld):
     """The world of one run."""
 
     def __init__(self, plan: BlockPlan, cluster: SimulatedCluster, *, readable: bool) -> None:
-        super().__init__(plan, FAITHFUL, readable=readable)
+        super().__init__(plan, UNMUTATED, readable=readable)
         self.pace = msgspec.structs.replace(self.pace, bytes_per_s_max=1e6)
         self.piece_bytes = 1 << 20
         self.cluster = cluster
@@ -234,7 +236,7 @@ class WholeWorld(BlockWorld):
 
 
 class WholeRun(BlockRun):
-    """One plan on its way."""
+    """One running plan."""
 
     def __init__(self, plan: BlockPlan, readable: bool) -> None:
         draws = Draws(plan.seed, "one job")
@@ -258,16 +260,16 @@ class WholeRun(BlockRun):
 
     def _submit(self) -> VirtualProcess[None]:
         """Choose the members of the job's record, store the specification, and submit the job."""
-        members = yield from self._patiently(self._choose_members)
+        members = yield from self._retry(self._choose_members)
         birth = Birth(b"about", self._plan.seed.to_bytes(16, "big"), members)
         spec = self._work.spec(birth, self._job)
         self._cluster.birth, self._cluster.spec = birth, spec
         ref = yield from self.world.store_block(
             birth.name, msgspec.msgpack.encode(spec), self._look_up
         )
-        yield from self._patiently(partial(self._tell_master, birth.name, ref))
+        yield from self._retry(partial(self._submit_to_master, birth.name, ref))
 
-    def _patiently(self, attempt: Any) -> VirtualProcess[Any]:
+    def _retry(self, attempt: Any) -> VirtualProcess[Any]:
         while True:
             try:
                 return (yield from attempt())
@@ -285,7 +287,7 @@ class WholeRun(BlockRun):
             raise Unreachable("nobody keeps records")
         return tuple(found[: len(found) - 1 + len(found) % 2])
 
-    def _tell_master(self, job_id: str, ref: BlockRef) -> VirtualProcess[None]:
+    def _submit_to_master(self, job_id: str, ref: BlockRef) -> VirtualProcess[None]:
         owner, *_ = yield from self._look_up(identifier_of(job_id))
         ask = Ask(owner, SubmitJob(job_id, ref))
         if not isinstance(reply := (yield ask), Done):
@@ -298,11 +300,11 @@ class WholeRun(BlockRun):
         self._require(not self._cluster.problems, f"J1: {self._cluster.problems[:1]}")
         self._require(self._is_over(), "J5: a node does not know that the job has ended")
         super()._after_quiet()
-        found: list[JobEnd | ClusterError | None] = []
+        endings: list[JobEnd | ClusterError | None] = []
         node = world.whole_nodes()[0]
-        node.run(self._ending(node), lambda end, error: found.append(error or end))
-        world.run(world.now_us + 30 * SECOND_US, lambda: bool(found))
-        ending = found[0] if found else None
+        node.run(self._ending(node), lambda end, error: endings.append(error or end))
+        world.run(world.now_us + 30 * SECOND_US, lambda: bool(endings))
+        ending = endings[0] if endings else None
         if not isinstance(ending, JobEnd):
             self._require(False, f"J3: the job has not ended: {ending}")
         elif ending.failure is not None:
@@ -318,11 +320,11 @@ class WholeRun(BlockRun):
         node.handle(ReleaseJob(job_id), None)
         world.run_until(world.now_us + RELEASE_S_MAX * SECOND_US)
         for each in world.whole_nodes():
-            left = each.keeps(job_id)
+            left = each.remains_of_job(job_id)
             self._require(not left, f"J8: {each.ring.me} still has {left[:3]}")
 
-    def _require(self, holds: bool, text: str) -> None:
-        self.world.blocks.require(holds, text)
+    def _require(self, condition: bool, text: str) -> None:
+        self.world.blocks.require(condition, text)
 
     def _is_over(self) -> bool:
         """Return whether all nodes that know the job know that it has ended."""
@@ -353,21 +355,23 @@ class WholeRun(BlockRun):
         return msgspec.structs.replace(ending, parts=tuple(whole), parts_ref=None)
 
 
-def carry_out(plan: BlockPlan, *, readable: bool = False) -> Verdict:
-    """Run the plan and let the judges say what is wrong, if anything is."""
+def run_plan(plan: BlockPlan, *, readable: bool = False) -> Verdict:
+    """Run the plan and return the judges' verdict."""
     with in_silence():
         return WholeRun(plan, readable).carry_out()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what the command line says; return 1 if a seed failed."""
-    about = "Run jobs on whole nodes in virtual time under faults. One seed decides everything."
-    flags = command.parser(COMMAND, about).parse_args(arguments)
-    return command.obey(flags, _case)
+    """Run the command line; return 1 if a seed failed."""
+    description = (
+        "Run jobs on whole nodes in virtual time under faults. One seed decides everything."
+    )
+    flags = command.parser(COMMAND, description).parse_args(arguments)
+    return command.run_command(flags, _case)
 
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[BlockPlan]:
-    run = partial(carry_out, readable=flags.trace)
+    run = partial(run_plan, readable=flags.trace)
     return Case(f"{COMMAND} --seed {seed}", draw_plan(seed), run)
 
 

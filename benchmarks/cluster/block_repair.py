@@ -1,6 +1,7 @@
 """Measure how long a ring needs after a change until all copies of its blocks are in place again.
 
-    python benchmarks/run.py cluster/block_repair [--nodes 8] [--mb 200] [--block-kb 1024] [--compared 100000]
+    python benchmarks/run.py cluster/block_repair [--nodes 8] [--mb 200] [--block-kb 1024]
+        [--compared 100000]
 
 The ring consists of node processes on this machine, and has five copies of ``--mb`` MiB of blocks:
 
@@ -50,22 +51,22 @@ MIB = 1 << 20
 
 def copies(addresses: list[Address], blocks: dict[str, int]) -> dict[Address, tuple[int, int]]:
     """Return for each node how many blocks it should hold, and their bytes."""
-    found = dict.fromkeys(addresses, (0, 0))
+    counts = dict.fromkeys(addresses, (0, 0))
     for name, size_bytes in blocks.items():
         place = identifier_of(name)
         for address in sorted(addresses, key=lambda a: distance(place, a.identifier))[:REPLICAS]:
-            count, total = found[address]
-            found[address] = count + 1, total + size_bytes
-    return found
+            count, total = counts[address]
+            counts[address] = count + 1, total + size_bytes
+    return counts
 
 
-def await_copies(entry: Address, wanted: dict[Address, tuple[int, int]]) -> float:
+def await_copies(entry: Address, expected: dict[Address, tuple[int, int]]) -> float:
     """Return the seconds until each node holds all its copies, and no others."""
     start_s = time.monotonic()
     while time.monotonic() - start_s < WAIT_S:
         nodes = cluster_status(str(entry)).nodes
-        held = {node.member.address: (node.blocks, node.block_bytes) for node in nodes}
-        if held == wanted:
+        actual = {node.member.address: (node.blocks, node.block_bytes) for node in nodes}
+        if actual == expected:
             return time.monotonic() - start_s
         time.sleep(0.05)
     raise SystemExit(f"not all copies were in their places after {WAIT_S:g} s")
@@ -84,17 +85,17 @@ def measure_ring(nodes: int, total_mb: int, block_kb: int) -> None:
         put_s = time.monotonic() - start_s
         addresses = [node.address for node in cluster.nodes]
         entry = addresses[0]
-        wanted = copies(addresses, blocks)
-        await_copies(entry, wanted)
+        expected = copies(addresses, blocks)
+        await_copies(entry, expected)
         print(f"{nodes} nodes, {len(blocks)} blocks of {block_kb} KiB, five copies of each")
         print(f"put      {put_s:6.1f} s  {total_mb * REPLICAS / put_s:6.0f} MiB/s of copies")
 
         victim = cluster.nodes.pop()
-        lost_mb = wanted[victim.address][1] / MIB
+        lost_mb = expected[victim.address][1] / MIB
         os.kill(victim.process.pid, signal.SIGKILL)
         victim.process.wait()
         addresses.remove(victim.address)
-        report("killed", await_copies(entry, wanted := copies(addresses, blocks)), lost_mb)
+        report("killed", await_copies(entry, expected := copies(addresses, blocks)), lost_mb)
 
         command = [*this_program(), "node", "--slots", "1"]
         with subprocess.Popen(
@@ -102,13 +103,13 @@ def measure_ring(nodes: int, total_mb: int, block_kb: int) -> None:
         ) as joiner:
             assert joiner.stdout is not None
             address = Address.parse(joiner.stdout.readline().split()[1])
-            wanted = copies([*addresses, address], blocks)
-            report("joined", await_copies(entry, wanted), wanted[address][1] / MIB)
+            expected = copies([*addresses, address], blocks)
+            report("joined", await_copies(entry, expected), expected[address][1] / MIB)
             start_s = time.monotonic()
             joiner.send_signal(signal.SIGTERM)
             joiner.wait()
             left_s = time.monotonic() - start_s
-        report("left", left_s, wanted[address][1] / MIB)
+        report("left", left_s, expected[address][1] / MIB)
         rest_s = await_copies(entry, copies(addresses, blocks))
         print(f"         {rest_s:6.1f} s  until the rest was in order, too")
         for ref in refs:
@@ -116,8 +117,8 @@ def measure_ring(nodes: int, total_mb: int, block_kb: int) -> None:
         access.close()
 
 
-def report(what: str, seconds: float, mb: float) -> None:
-    print(f"{what:8} {seconds:6.1f} s  {mb:6.0f} MiB of copies")
+def report(event: str, seconds: float, mb: float) -> None:
+    print(f"{event:8} {seconds:6.1f} s  {mb:6.0f} MiB of copies")
 
 
 def block(name: str, size_bytes: int) -> BlockRef:
@@ -141,9 +142,9 @@ def measure_comparison(count: int) -> None:
             return reply
 
         start_s = time.perf_counter()
-        found = perform(difference(peer, everything, inventory), ask)
+        differences = perform(difference(peer, everything, inventory), ask)
         seconds = time.perf_counter() - start_s
-        assert len(found.only_here) == differing
+        assert len(differences.only_here) == differing
         print(
             f"compared {count} blocks, {differing} missing: {len(answers)} requests, "
             f"{sum(answers)} bytes answered, {seconds * 1000:.0f} ms"

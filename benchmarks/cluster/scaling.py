@@ -1,7 +1,8 @@
 """Measure how jobs get faster with more nodes, and what the master spends on each task and node.
 
     python benchmarks/run.py cluster/scaling sleep [--work-s 64] [--nodes 1 2 4 8]
-    python benchmarks/run.py cluster/scaling master [--tasks 1000 10000 100000] [--nodes 10 100 1000]
+    python benchmarks/run.py cluster/scaling master [--tasks 1000 10000 100000]
+        [--nodes 10 100 1000]
 
 ``sleep``: rings of real processes on this machine, with one slot each, and user code that sleeps,
 so that the processors do not matter. The efficiency of n nodes is the total sleeping time, divided
@@ -10,9 +11,8 @@ by n times the time of the job, from its submission until the client has the res
 ``master``: the processor time of the real scheduler, in this thread, for a job with this many map
 tasks and the reduce tasks after them. It includes everything else that the master's process does
 for each message: encoding orders and batches of the ledger, decoding reports and signs of life. The
-nodes are simulated and end each task at once, and there is no network; ``benchmarks/transport.py``
-measures the cost of sending. A master is fully loaded when the tasks and signs of life of one
-second take it a second.
+nodes are simulated and end each task at once, and there is no network. A master is fully loaded
+when the tasks and signs of life of one second take it a second.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def main() -> None:
     master.add_argument("--tasks", type=int, nargs="+", default=[1_000, 10_000, 100_000])
     master.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 1_000])
     master.set_defaults(run=masters)
-    asked = parser.parse_args()
-    asked.run(asked)
+    options = parser.parse_args()
+    options.run(options)
 
 
 def sleepy(number: int, item: int) -> list[tuple[int, int]]:
@@ -90,11 +90,11 @@ def total(key: int, ones: list[int]) -> int:
     return sum(ones)
 
 
-def sleep(asked: argparse.Namespace) -> None:
+def sleep(options: argparse.Namespace) -> None:
     os.environ["MR_ITEMS_PER_CHUNK"] = "1"
-    items = range(round(asked.work_s / SLEEP_S))
+    items = range(round(options.work_s / SLEEP_S))
     print(f"{'nodes':>5}{'job':>9}{'efficiency':>12}")
-    for count in asked.nodes:
+    for count in options.nodes:
         with (
             LocalCluster(count, slots=1) as cluster,
             ServerInterface(str(cluster.nodes[0].address), quiet=True, progress=False) as server,
@@ -104,14 +104,14 @@ def sleep(asked: argparse.Namespace) -> None:
             answer = server.startup(items, sleepy, total).result()
             job_s = time.perf_counter() - begun_s
         assert sum(answer.values()) == len(items)
-        print(f"{count:>5}{job_s:>8.2f} s{asked.work_s / (count * job_s):>12.3f}", flush=True)
+        print(f"{count:>5}{job_s:>8.2f} s{options.work_s / (count * job_s):>12.3f}", flush=True)
 
 
-def masters(asked: argparse.Namespace) -> None:
+def masters(options: argparse.Namespace) -> None:
     head = ("tasks", "nodes", "map task", "reduce task", "of these", "largest", "sign of life")
     print("".join(f"{title:>13}" for title in head), "   list of nodes")
-    for nodes in asked.nodes:
-        for tasks in asked.tasks:
+    for nodes in options.nodes:
+        for tasks in options.tasks:
             Measured(tasks, nodes).run()
 
 
@@ -197,12 +197,12 @@ class Measured:
         effects = list(self.scheduler.handle(AttemptTaken(start.attempt, start.node), 0.0))
         if isinstance(start.work, MapWork):
             each = MAP_OUTPUT_BYTES // start.work.partitions
-            made: MapOutput | ReduceOutput = MapOutput(
+            task_output: MapOutput | ReduceOutput = MapOutput(
                 map_output(start.attempt), (each,) * start.work.partitions, Counts(10, 100)
             )
         else:
-            made = ReduceOutput(OutputPart(1, b"", None), Counts(10, 100))
-        reports = ReportAttempts((AttemptEnded(start.attempt, 1, start.node, made),))
+            task_output = ReduceOutput(OutputPart(1, b"", None), Counts(10, 100))
+        reports = ReportAttempts((AttemptEnded(start.attempt, 1, start.node, task_output),))
         data = wire.encode_request(Request("cluster", start.node, reports))
         body = wire.decode_request(data).body
         assert isinstance(body, ReportAttempts)
@@ -219,9 +219,9 @@ class Measured:
         data = wire.encode_request(Request("cluster", node, AttemptsRunning(JOB_ID, node, running)))
 
         def take() -> None:
-            told = wire.decode_request(data).body
-            assert isinstance(told, AttemptsRunning)
-            self.scheduler.handle(told, 0.0)
+            decoded = wire.decode_request(data).body
+            assert isinstance(decoded, AttemptsRunning)
+            self.scheduler.handle(decoded, 0.0)
 
         return _timed(take, 200)
 

@@ -2,7 +2,7 @@
 
     python benchmarks/run.py cluster/shuffle grouped [--megabytes 300] [--rounds 3]
     python benchmarks/run.py cluster/shuffle tiny [--tasks 2000] [--rounds 3]
-    python benchmarks/run.py cluster/shuffle grouped --megabytes 10 --kbit-per-s 4000     (root; Linux)
+    python benchmarks/run.py cluster/shuffle grouped --megabytes 10 --kbit-per-s 4000 (root)
 
 ``grouped``: map returns this many megabytes of random values of 100 characters, which hardly
 compress; reduce gets those of each key. ``tiny``: this many map tasks with almost no work, each of
@@ -47,20 +47,20 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--kbit-per-s", type=int, default=0)
-    asked = parser.parse_args()
-    if asked.kbit_per_s and not os.environ.get(ON_SLOW_LINK):
-        sys.exit(on_slow_link(asked.kbit_per_s))
-    if asked.what == "tiny":
-        item_splits.TASKS_PER_SLOT = asked.tasks
+    options = parser.parse_args()
+    if options.kbit_per_s and not os.environ.get(ON_SLOW_LINK):
+        sys.exit(on_slow_link(options.kbit_per_s))
+    if options.what == "tiny":
+        item_splits.TASKS_PER_SLOT = options.tasks
     os.environ["MR_ITEMS_PER_CHUNK"] = "1"
     with (
         LocalCluster(NODES, slots=1) as cluster,
         ServerInterface(str(cluster.nodes[0].address), quiet=True, progress=False) as server,
     ):
-        run(server, asked.what, 12, 40)  # starts the workers
+        run(server, options.what, 12, 40)  # starts the workers
         measured = [
-            measure(cluster, server, asked.what, asked.megabytes, asked.tasks)
-            for _ in range(asked.rounds)
+            measure(cluster, server, options.what, options.megabytes, options.tasks)
+            for _ in range(options.rounds)
         ]
     report(measured)
 
@@ -88,10 +88,10 @@ def lengths(key: int, values: list[str]) -> int:
     return sum(map(len, values))
 
 
-def run(server: ServerInterface, what: str, megabytes: int, tasks: int) -> int:
+def run(server: ServerInterface, workload: str, megabytes: int, tasks: int) -> int:
     """Run the job; return the number of characters that the reduce tasks got."""
     data, mapped = (
-        (range(megabytes), many_values) if what == "grouped" else (range(tasks), few_values)
+        (range(megabytes), many_values) if workload == "grouped" else (range(tasks), few_values)
     )
     handle = server.startup(data, mapped, lengths, options=Options(timeout_s=600))
     came: int = sum(handle.result().values())
@@ -107,12 +107,12 @@ class Cost(NamedTuple):
 
 
 def measure(
-    cluster: LocalCluster, server: ServerInterface, what: str, megabytes: int, tasks: int
+    cluster: LocalCluster, server: ServerInterface, workload: str, megabytes: int, tasks: int
 ) -> Cost:
     before, begun_s = cpu_s(cluster), time.perf_counter()
-    came = run(server, what, megabytes, tasks)
+    came = run(server, workload, megabytes, tasks)
     took_s, after = time.perf_counter() - begun_s, cpu_s(cluster)
-    if what == "grouped":
+    if workload == "grouped":
         assert came == megabytes * (ITEM_BYTES // VALUE_BYTES) * VALUE_BYTES
     else:
         assert came == tasks * TINY_PAIRS * VALUE_BYTES

@@ -150,10 +150,10 @@ def main() -> None:
             times: dict[str, list[float]] = {way: [] for way in PORTS}
             for number in range(options.rounds + 1):
                 for way, env in envs.items():
-                    said = json.loads(measure.run(job, env).splitlines()[-1])
-                    print(f"{mbit:g} Mbit/s, {way}: {said}", file=sys.stderr, flush=True)
-                    digests.add(said["digest"])
-                    times[way] += [said["time_s"]] if number else []
+                    report = json.loads(measure.run(job, env).splitlines()[-1])
+                    print(f"{mbit:g} Mbit/s, {way}: {report}", file=sys.stderr, flush=True)
+                    digests.add(report["digest"])
+                    times[way] += [report["time_s"]] if number else []
             plain, deflated = (statistics.median(times[way]) for way in PORTS)
             rows.append((f"{mbit:g}", f"{plain:.2f}", f"{deflated:.2f}", f"{deflated / plain:.2f}"))
     measure.print_table(("Mbit/s", "as it is, s", "deflated, s", "ratio"), rows)

@@ -41,20 +41,20 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=10)
     parser.add_argument("--task-s", type=float, default=0.5)
     parser.add_argument("--rounds", type=int, default=3)
-    asked = parser.parse_args()
-    nodes = ring(asked.nodes)
+    options = parser.parse_args()
+    nodes = ring(options.nodes)
     try:
         with (
             TemporaryDirectory() as folder,
             ServerInterface(str(nodes[0].address), quiet=True, progress=False) as server,
         ):
             lines = [f"w{number % 7} x" for number in range(LINES_PER_TASK)]
-            many = files(Path(folder), lines, TASKS_PER_SLOT * asked.nodes)
-            few = lines * (4 * 2 * asked.nodes)  # twice the fewest items in a task
+            many = files(Path(folder), lines, TASKS_PER_SLOT * options.nodes)
+            few = lines * (4 * 2 * options.nodes)  # twice the fewest items in a task
             server.startup(few, sleeper(0.01, False), total).result()  # starts the workers
-            print(f"{asked.nodes} nodes, one of them {FACTOR} times slower")
-            measure(server, f"{TASKS_PER_SLOT} tasks a slot", many, asked.task_s, asked.rounds)
-            measure(server, "4 tasks a slot", few, asked.task_s / 2, asked.rounds)
+            print(f"{options.nodes} nodes, one of them {FACTOR} times slower")
+            measure(server, f"{TASKS_PER_SLOT} tasks a slot", many, options.task_s, options.rounds)
+            measure(server, "4 tasks a slot", few, options.task_s / 2, options.rounds)
     finally:
         end_all([node.process for node in nodes])
 

@@ -143,8 +143,8 @@ class Cluster:
     def containers(self, *filters: str) -> list[str]:
         """Return the names of all containers, or of those that match filters such as
         ``status=running``."""
-        asked = [f"label=map-reduce.cluster={self.name}", *filters]
-        options = [option for one in asked for option in ("--filter", one)]
+        all_filters = [f"label=map-reduce.cluster={self.name}", *filters]
+        options = [option for label in all_filters for option in ("--filter", label)]
         return sorted(docker("ps", "--all", *options, "--format", "{{.Names}}").split())
 
     def inspect(self, name: str) -> Container:
@@ -204,10 +204,10 @@ def has_copies(report: RingReport, addresses: Sequence[Address]) -> bool:
     return report.whole and not any(missing) and members == set(addresses)
 
 
-def wait_until(what: str, is_so: Callable[[], bool], within_s: float = 60.0) -> None:
+def wait_until(description: str, condition: Callable[[], bool], within_s: float = 60.0) -> None:
     """Wait until ``is_so`` returns true. Raises AssertionError after ``within_s``, with
     ``what``."""
     until_s, never = time.monotonic() + within_s, threading.Event()
-    while not is_so():
-        assert time.monotonic() < until_s, f"{what}: not within {within_s:g} s"
+    while not condition():
+        assert time.monotonic() < until_s, f"{description}: not within {within_s:g} s"
         never.wait(POLL_S)

@@ -28,19 +28,19 @@ class Fault:
     """A fault that can hit a container.
 
     Attributes:
-        took_hold: returns a description of the fault's effect, or "" without one; called before the
+        evidence: returns a description of the fault's effect, or "" without one; called before the
             fault is undone.
         setup: options that ``docker create`` needs for this fault.
     """
 
     what: str
-    hurt: Callable[[Container], object]
+    inject: Callable[[Container], object]
     heal: Callable[[Container], object]
-    took_hold: Callable[[Container], str]
+    evidence: Callable[[Container], str]
     setup: str = ""
 
 
-def tool(*command: str, check: bool = True) -> str:
+def run_tool(*command: str, check: bool = True) -> str:
     """Return the output of a program. Raises AssertionError if it fails, unless ``check`` is
     false."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
@@ -49,18 +49,18 @@ def tool(*command: str, check: bool = True) -> str:
     return done.stdout
 
 
-def state(one: Container, what: str) -> str:
-    return docker("inspect", "--format", f"{{{{.State.{what}}}}}", one.name)
+def state(container: Container, field: str) -> str:
+    return docker("inspect", "--format", f"{{{{.State.{field}}}}}", container.name)
 
 
-def within(one: Container, *command: str, check: bool = True) -> str:
+def run_in_network(container: Container, *command: str, check: bool = True) -> str:
     """Run a program of this machine in the container's network namespace."""
-    return tool("nsenter", "-t", state(one, "Pid"), "-n", *command, check=check)
+    return run_tool("nsenter", "-t", state(container, "Pid"), "-n", *command, check=check)
 
 
-def cgroup(one: Container, controller: str, file: str) -> Path:
+def cgroup(container: Container, controller: str, file: str) -> Path:
     """Return a file of the container's control group, for both versions of control groups."""
-    pid = state(one, "Pid")
+    pid = state(container, "Pid")
     for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers == "":
@@ -69,139 +69,143 @@ def cgroup(one: Container, controller: str, file: str) -> Path:
             root = Path("/sys/fs/cgroup", controller)
         else:
             continue
-        found = Path(f"{root}{path}", file)
-        if found.exists():
-            return found
-    raise AssertionError(f"{one.name} has no {controller} {file}")
+        location = Path(f"{root}{path}", file)
+        if location.exists():
+            return location
+    raise AssertionError(f"{container.name} has no {controller} {file}")
 
 
-def kill(one: Container) -> None:
-    docker("kill", "-s", "KILL", one.name)
+def kill(container: Container) -> None:
+    docker("kill", "-s", "KILL", container.name)
 
 
-def start(one: Container) -> None:
-    docker("start", one.name)
+def start(container: Container) -> None:
+    docker("start", container.name)
 
 
-def killed(one: Container) -> str:
-    return "dead" if state(one, "Running") == "false" else ""
+def killed(container: Container) -> str:
+    return "dead" if state(container, "Running") == "false" else ""
 
 
-def throttle(one: Container) -> None:
-    docker("update", "--cpus", str(CPUS), one.name)
+def throttle(container: Container) -> None:
+    docker("update", "--cpus", str(CPUS), container.name)
 
 
-def unthrottle(one: Container) -> None:
-    docker("update", "--cpus", "64", one.name, check=False)
+def unthrottle(container: Container) -> None:
+    docker("update", "--cpus", "64", container.name, check=False)
     # Docker can refuse more processors than the machine has; then use the machine's number.
     cpus = docker("info", "--format", "{{.NCPU}}")
-    docker("update", "--cpus", cpus, one.name)
+    docker("update", "--cpus", cpus, container.name)
 
 
-def throttled(one: Container) -> str:
-    found = re.search(r"nr_throttled (\d+)", cgroup(one, "cpu", "cpu.stat").read_text())
-    return f"held back {found[1]} times" if found and int(found[1]) else ""
+def throttled(container: Container) -> str:
+    match = re.search(r"nr_throttled (\d+)", cgroup(container, "cpu", "cpu.stat").read_text())
+    return f"held back {match[1]} times" if match and int(match[1]) else ""
 
 
-def bound_memory(one: Container) -> None:
+def limit_memory(container: Container) -> None:
     """Limit the memory to what the processes use now, so that they cannot get more.
 
     A lower limit is refused with version 1 of control groups. So this tries increasing limits,
     beginning with the memory of the processes; meanwhile the kernel frees cached pages.
     """
-    text = cgroup(one, "memory", "memory.stat").read_text()
-    found = re.search(r"^total_rss (\d+)$", text, re.MULTILINE)
-    assert found, f"memory.stat of {one.name} does not tell what its processes hold"
+    text = cgroup(container, "memory", "memory.stat").read_text()
+    match = re.search(r"^total_rss (\d+)$", text, re.MULTILINE)
+    assert match, f"memory.stat of {container.name} does not tell what its processes hold"
     for step in range(MEMORY_STEPS_MAX):
-        bound = str(int(found[1]) + step * MEMORY_STEP_BYTES)
-        told = docker("update", "--memory", bound, "--memory-swap", bound, one.name, check=False)
-        if told == one.name:
+        bound = str(int(match[1]) + step * MEMORY_STEP_BYTES)
+        output = docker(
+            "update", "--memory", bound, "--memory-swap", bound, container.name, check=False
+        )
+        if output == container.name:
             return
-    raise AssertionError(f"{one.name} grows faster than its memory can be bounded")
+    raise AssertionError(f"{container.name} grows faster than its memory can be bounded")
 
 
-def unbound_memory(one: Container) -> None:
-    docker("update", "--memory", MEMORY_WHOLE, "--memory-swap", MEMORY_WHOLE, one.name)
-    if state(one, "Running") == "false":
-        start(one)
+def unlimit_memory(container: Container) -> None:
+    docker("update", "--memory", MEMORY_WHOLE, "--memory-swap", MEMORY_WHOLE, container.name)
+    if state(container, "Running") == "false":
+        start(container)
 
 
-def ran_out(one: Container) -> str:
-    if state(one, "Running") == "false":
-        return "the node died" if state(one, "OOMKilled") == "true" else ""
-    text = cgroup(one, "memory", "memory.oom_control").read_text()
-    found = re.search(r"oom_kill (\d+)", text)
-    return f"{found[1]} workers died" if found and int(found[1]) else ""
+def out_of_memory(container: Container) -> str:
+    if state(container, "Running") == "false":
+        return "the node died" if state(container, "OOMKilled") == "true" else ""
+    text = cgroup(container, "memory", "memory.oom_control").read_text()
+    match = re.search(r"oom_kill (\d+)", text)
+    return f"{match[1]} workers died" if match and int(match[1]) else ""
 
 
-def fill_disk(one: Container) -> None:
+def fill_disk(container: Container) -> None:
     """Fill the disk as the node's user, and fill it again after files were deleted."""
     write = f"cat /dev/zero >>{FILLER} 2>/dev/null"
     fill = f"while [ -e {FILLING} ]; do {write}; sleep 0.2; done; rm -f {FILLER}"
-    docker("exec", one.name, "sh", "-c", f"touch {FILLING}; {write}; true")
-    docker("exec", "--detach", one.name, "sh", "-c", fill)
+    docker("exec", container.name, "sh", "-c", f"touch {FILLING}; {write}; true")
+    docker("exec", "--detach", container.name, "sh", "-c", fill)
 
 
-def empty_disk(one: Container) -> None:
+def empty_disk(container: Container) -> None:
     """Empty the disk and restart the node, because a node stops storing records after a failed
     write."""
-    docker("exec", one.name, "rm", "-f", FILLING)
-    docker("restart", "--time", "30", one.name)
+    docker("exec", container.name, "rm", "-f", FILLING)
+    docker("restart", "--time", "30", container.name)
 
 
-def disk_full(one: Container) -> str:
-    used = docker("exec", one.name, "df", "--output=pcent", "/data").split()[-1]
+def disk_full(container: Container) -> str:
+    used = docker("exec", container.name, "df", "--output=pcent", "/data").split()[-1]
     return "100 % used" if used == "100%" else ""
 
 
-def disconnect(one: Container) -> None:
-    docker("network", "disconnect", one.network, one.name)
+def disconnect(container: Container) -> None:
+    docker("network", "disconnect", container.network, container.name)
 
 
-def connect(one: Container) -> None:
-    docker("network", "connect", "--ip", one.host, one.network, one.name)
+def connect(container: Container) -> None:
+    docker("network", "connect", "--ip", container.host, container.network, container.name)
 
 
-def disconnected(one: Container) -> str:
-    text = docker("inspect", "--format", "{{json .NetworkSettings.Networks}}", one.name)
-    return "" if f'"{one.network}"' in text else "off the network"
+def disconnected(container: Container) -> str:
+    text = docker("inspect", "--format", "{{json .NetworkSettings.Networks}}", container.name)
+    return "" if f'"{container.network}"' in text else "off the network"
 
 
-def slow_down(one: Container) -> None:
+def slow_down(container: Container) -> None:
     rate = ("tbf", "rate", f"{LINK_KBIT_PER_S}kbit", "burst", "32kbit", "latency", "400ms")
-    within(one, "tc", "qdisc", "replace", "dev", "eth0", "root", *rate)
-    tool("tc", "qdisc", "replace", "dev", _other_end(one), "root", *rate)
+    run_in_network(container, "tc", "qdisc", "replace", "dev", "eth0", "root", *rate)
+    run_tool("tc", "qdisc", "replace", "dev", _other_end(container), "root", *rate)
 
 
-def speed_up(one: Container) -> None:
-    within(one, "tc", "qdisc", "del", "dev", "eth0", "root")
-    tool("tc", "qdisc", "del", "dev", _other_end(one), "root")
+def speed_up(container: Container) -> None:
+    run_in_network(container, "tc", "qdisc", "del", "dev", "eth0", "root")
+    run_tool("tc", "qdisc", "del", "dev", _other_end(container), "root")
 
 
-def slowed_down(one: Container) -> str:
-    text = within(one, "tc", "-s", "qdisc", "show", "dev", "eth0")
-    found = re.search(r"overlimits (\d+)", text)
-    return f"{found[1]} packets waited" if found and int(found[1]) else ""
+def slowed_down(container: Container) -> str:
+    text = run_in_network(container, "tc", "-s", "qdisc", "show", "dev", "eth0")
+    match = re.search(r"overlimits (\d+)", text)
+    return f"{match[1]} packets waited" if match and int(match[1]) else ""
 
 
-def _other_end(one: Container) -> str:
+def _other_end(container: Container) -> str:
     """Return the name of the other end of the container's link, on this machine."""
-    number = re.search(r"eth0@if(\d+)", within(one, "ip", "-o", "link", "show", "eth0"))
-    assert number, f"{one.name} has no eth0"
-    for line in tool("ip", "-o", "link").splitlines():
+    number = re.search(
+        r"eth0@if(\d+)", run_in_network(container, "ip", "-o", "link", "show", "eth0")
+    )
+    assert number, f"{container.name} has no eth0"
+    for line in run_tool("ip", "-o", "link").splitlines():
         if line.startswith(f"{number[1]}: "):
             return line.split()[1].partition("@")[0]
-    raise AssertionError(f"the link of {one.name} has no other end here")
+    raise AssertionError(f"the link of {container.name} has no other end here")
 
 
-def _lossy(one: Container, action: str) -> None:
+def _set_loss(container: Container, action: str) -> None:
     drop = ("-m", "statistic", "--mode", "random", "--probability", str(LOSS), "-j", "DROP")
-    within(one, "iptables", action, "INPUT", "-i", "eth0", *drop)
-    within(one, "iptables", action, "OUTPUT", "-o", "eth0", *drop)
+    run_in_network(container, "iptables", action, "INPUT", "-i", "eth0", *drop)
+    run_in_network(container, "iptables", action, "OUTPUT", "-o", "eth0", *drop)
 
 
-def lost(one: Container) -> str:
-    text = within(one, "iptables", "-nvxL")
+def packets_lost(container: Container) -> str:
+    text = run_in_network(container, "iptables", "-nvxL")
     counts = [
         int(line.split()[0]) for line in text.splitlines() if "DROP" in line and "stat" in line
     ]
@@ -214,17 +218,17 @@ def cut(one_side: Sequence[Container], other_side: Sequence[Container], action: 
         for b in other_side:
             for source, target in ((a, b), (b, a)):
                 rule = ("-s", source.host, "-d", target.host, "-j", "DROP")
-                tool("iptables", action, "DOCKER-USER", *rule)
+                run_tool("iptables", action, "DOCKER-USER", *rule)
 
 
-def mend(one_side: Sequence[Container], other_side: Sequence[Container]) -> None:
+def uncut(one_side: Sequence[Container], other_side: Sequence[Container]) -> None:
     cut(one_side, other_side, "-D")
 
 
 def packets_cut(one_side: Sequence[Container]) -> str:
-    hosts = {one.host for one in one_side}
+    hosts = {container.host for container in one_side}
     count = 0
-    for line in tool("iptables", "-nvxL", "DOCKER-USER").splitlines():
+    for line in run_tool("iptables", "-nvxL", "DOCKER-USER").splitlines():
         if "DROP" in line and hosts & set(line.split()):
             count += int(line.split()[0])
     return f"{count} packets cut off" if count else ""
@@ -242,7 +246,7 @@ FAULTS = {
     ),
     "disconnect": Fault("taken off the network", disconnect, connect, disconnected),
     "throttle": Fault(f"throttled to {CPUS:g} CPU", throttle, unthrottle, throttled),
-    "memory": Fault("out of memory", bound_memory, unbound_memory, ran_out),
+    "memory": Fault("out of memory", limit_memory, unlimit_memory, out_of_memory),
     "disk": Fault(
         "its disk full", fill_disk, empty_disk, disk_full, DATA_ON_TMPFS.format(size_mb=400)
     ),
@@ -251,8 +255,8 @@ FAULTS = {
     ),
     "lossy": Fault(
         f"its link lossy ({LOSS:.0%})",
-        lambda one: _lossy(one, "-I"),
-        lambda one: _lossy(one, "-D"),
-        lost,
+        lambda one: _set_loss(one, "-I"),
+        lambda one: _set_loss(one, "-D"),
+        packets_lost,
     ),
 }

@@ -1,6 +1,7 @@
 """Inject faults into a ring of real containers while it counts words, and check the answer.
 
-    python benchmarks/run.py containers/fault_matrix [CELL …] [--times 3] [--megabytes 100] [--notes FILE]
+    python benchmarks/run.py containers/fault_matrix [CELL …] [--times 3] [--megabytes 100]
+        [--notes FILE]
     python benchmarks/run.py containers/fault_matrix kill:master lossy:two
 
 Nodes run in containers, each with one slot. A client sends a file of real text into the ring, and
@@ -47,7 +48,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from containers import fault_injection
-
 from containers.docker_cluster import ROOT, Cluster, Container, docker
 from containers.fault_injection import FAULTS
 from lib import measure, words
@@ -75,9 +75,10 @@ ROWS = {
     "partition": (f"cut in two halves for {PARTITION_S:g} s", ("two",)),
 }
 CELLS = [f"{row}:{column}" for row, (_, columns) in ROWS.items() for column in columns]
+COMMAND = "python benchmarks/run.py containers/fault_matrix"
 
 
-class TookNoHold(Exception):
+class FaultHadNoEffect(Exception):
     """The fault had no effect on the job, so this run does not count."""
 
 
@@ -134,8 +135,8 @@ class Client:
             self.end()
         lines = self._out.read_text().splitlines()
         assert status == 0, f"ended with {status}: {self._err.read_text()[-1500:]}"
-        said = json.loads(lines[-1])
-        return said["digest"], took_s - said["hashing_s"]
+        report = json.loads(lines[-1])
+        return report["digest"], took_s - report["hashing_s"]
 
     def end(self) -> None:
         if not self.ended:
@@ -147,7 +148,7 @@ class Client:
             self._process.wait()
 
 
-class Ring:
+class ContainerRing:
     """A row's ring of containers, and the jobs that run on it one after another."""
 
     def __init__(self, row: str, text: Path, expected: str, folder: Path) -> None:
@@ -183,7 +184,7 @@ class Ring:
 
     def logs(self) -> str:
         """Return the last lines of each node's log."""
-        names = [one.name for one in self.nodes]
+        names = [container.name for container in self.nodes]
         tails = (docker("logs", "--tail", "15", name, check=False) for name in names)
         return "\n".join(f"--- {name}\n{tail}" for name, tail in zip(names, tails, strict=True))
 
@@ -193,29 +194,29 @@ class Ring:
         client = Client(self.cluster, self._text, self._folder, inside=inside)
         return self._check(client)
 
-    def hurt(self, column: str, draw: random.Random, *, inside: bool, told: list[str]) -> float:
+    def inject(self, column: str, draw: random.Random, *, inside: bool, notes: list[str]) -> float:
         """Run a job with a fault; return its seconds.
 
         Raises:
-            TookNoHold: the fault had no effect.
+            FaultHadNoEffect: the fault had no effect.
             AssertionError: the answer is wrong or missing.
         """
         client = Client(self.cluster, self._text, self._folder, inside=inside)
-        told.append(f"the client runs {'in a container' if inside else 'on this machine'}")
+        notes.append(f"the client runs {'in a container' if inside else 'on this machine'}")
         try:
-            self._await_moment(column, draw, client, told)
-            with self._hurting(column, draw, client, told) as (took_hold, lasts_s):
+            self._await_moment(column, draw, client, notes)
+            with self._injected(column, draw, client, notes) as (evidence, lasts_s):
                 if lasts_s is None:
                     took_s = self._check(client)
                 else:
                     self._await(client, client.waited_s() + lasts_s)
-                effect = took_hold()
-                told.append(f"{client.waited_s():6.1f} s  it took hold: {effect}")
-            told.append(f"{client.waited_s():6.1f} s  all is undone")
+                effect = evidence()
+                notes.append(f"{client.waited_s():6.1f} s  it took hold: {effect}")
+            notes.append(f"{client.waited_s():6.1f} s  all is undone")
             if lasts_s is not None:
                 took_s = self._check(client)
             if not effect:
-                raise TookNoHold("; ".join(told))
+                raise FaultHadNoEffect("; ".join(notes))
             return took_s
         finally:
             client.end()
@@ -238,36 +239,41 @@ class Ring:
             never.wait(POLL_S)
 
     @contextlib.contextmanager
-    def _hurting(
-        self, column: str, draw: random.Random, client: Client, told: list[str]
+    def _injected(
+        self, column: str, draw: random.Random, client: Client, notes: list[str]
     ) -> Iterator[tuple[Callable[[], str], float | None]]:
         """Inject the fault; yield a function that returns its effect, and how long the fault
         lasts."""
         if self._row == "partition":
             order = draw.sample(self.nodes, len(self.nodes))
             half = order[: len(order) // 2], order[len(order) // 2 :]
-            told.append(f"{client.waited_s():6.1f} s  {_names(half[0])} | {_names(half[1])}")
+            notes.append(f"{client.waited_s():6.1f} s  {_names(half[0])} | {_names(half[1])}")
             fault_injection.cut(*half)
             try:
                 yield lambda: fault_injection.packets_cut(half[0]), PARTITION_S
             finally:
-                fault_injection.mend(*half)
+                fault_injection.uncut(*half)
             return
         lasts_s = draw.choice((None, LASTS_S))
         victims = self._victims(column, draw, client)
         names = draw.sample(MIXED, 2) if self._row == "mixed" else [self._row] * len(victims)
-        pairs = [(FAULTS[name], one) for name, one in zip(names, victims, strict=True)]
-        for name, one in zip(names, victims, strict=True):
-            told.append(f"{client.waited_s():6.1f} s  {name} {one.name}, {lasts_s or 'to the end'}")
+        pairs = [(FAULTS[name], container) for name, container in zip(names, victims, strict=True)]
+        for name, container in zip(names, victims, strict=True):
+            notes.append(
+                f"{client.waited_s():6.1f} s  {name} {container.name}, {lasts_s or 'to the end'}"
+            )
         done: list[tuple[fault_injection.Fault, Container]] = []
         try:
-            for fault, one in pairs:
-                fault.hurt(one)
-                done.append((fault, one))
-            yield lambda: _all_of([fault.took_hold(one) for fault, one in pairs]), lasts_s
+            for fault, container in pairs:
+                fault.inject(container)
+                done.append((fault, container))
+            yield (
+                lambda: _all_of([fault.evidence(container) for fault, container in pairs]),
+                lasts_s,
+            )
         finally:
-            for fault, one in done:
-                fault.heal(one)
+            for fault, container in done:
+                fault.heal(container)
 
     def _victims(self, column: str, draw: random.Random, client: Client) -> list[Container]:
         if column == "two":
@@ -278,41 +284,43 @@ class Ring:
         return [draw.choice([node for node in self.nodes if node != master])]
 
     def _await_moment(
-        self, column: str, draw: random.Random, client: Client, told: list[str]
+        self, column: str, draw: random.Random, client: Client, notes: list[str]
     ) -> None:
         """Wait until a random share of the input is stored, or of the tasks is done."""
         while_sending = draw.random() < SENDING and column not in ("node", "master")
         share = draw.uniform(0.0, 0.8)
-        what = "the input is stored" if while_sending else "the tasks are done"
-        told.append(f"at {share:.0%} of what is to be done until {what}")
+        description = "the input is stored" if while_sending else "the tasks are done"
+        notes.append(f"at {share:.0%} of what is to be done until {description}")
         never = threading.Event()
         while not client.ended:
             nodes = self._ask_all()
             if while_sending:
                 copies = min(len(self.nodes), COPIES)
-                wanted = self._text.stat().st_size * copies
-                done = sum(node.block_bytes for node in nodes.values()) / wanted
+                expected_bytes = self._text.stat().st_size * copies
+                done = sum(node.block_bytes for node in nodes.values()) / expected_bytes
             else:
                 done = max((_share_done(node) for node in nodes.values()), default=-1.0)
             if done >= share:
                 return
             never.wait(POLL_S)
-        raise TookNoHold("the job was over before its moment was seen")
+        raise FaultHadNoEffect("the job was over before its moment was seen")
 
     def _ask_all(self) -> dict[Container, NodeStatus]:
         """Return the status of each node that answers."""
-        found = {}
-        for one in self.nodes:
+        statuses = {}
+        for container in self.nodes:
             with contextlib.suppress(ClusterError):
-                found[one] = self._access.peers.request(one.address, GetNode(), NodeStatus)
-        return found
+                statuses[container] = self._access.peers.request(
+                    container.address, GetNode(), NodeStatus
+                )
+        return statuses
 
     def _master(self, client: Client) -> Container:
         while not client.ended:
-            for one, node in self._ask_all().items():
+            for container, node in self._ask_all().items():
                 if _share_done(node) >= 0.0:
-                    return one
-        raise TookNoHold("the job was over before a master was found")
+                    return container
+        raise FaultHadNoEffect("the job was over before a master was found")
 
 
 def _share_done(node: NodeStatus) -> float:
@@ -330,7 +338,7 @@ def _names(nodes: Sequence[Container]) -> str:
 
 
 def _all_of(effects: Sequence[str]) -> str:
-    """ "" unless each took hold."""
+    """Return all effects as one text, or "" if a fault had none."""
     return " and ".join(effects) if all(effects) else ""
 
 
@@ -344,7 +352,7 @@ def sequential_digest(text: Path) -> str:
     return measure.digest_of(counts)
 
 
-class Table:
+class FaultTable:
     """The table's cells, which are filled one after another."""
 
     def __init__(self, options: argparse.Namespace, expected: str, folder: Path) -> None:
@@ -353,7 +361,7 @@ class Table:
         self._options = options
         self._expected = expected
         self._folder = folder
-        self._ring: Ring | None = None
+        self._ring: ContainerRing | None = None
 
     def fill(self) -> None:
         """Fill the table in rounds, so that a busy minute of the machine does not hit only one
@@ -374,7 +382,7 @@ class Table:
         cell = self.cells[name]
         for attempt in range(TRIES_MAX):
             if self._ring is None:
-                self._ring = Ring(row, self._options.text, self._expected, self._folder)
+                self._ring = ContainerRing(row, self._options.text, self._expected, self._folder)
                 self.undisturbed_s[row].append(self._ring.undisturbed_s)
                 print(f"{row}: undisturbed {self._ring.undisturbed_s:.1f} s", flush=True)
             seed = f"{self._options.seed}/{name}/{number}/{attempt}"
@@ -385,14 +393,14 @@ class Table:
         print(f"{name}: {cell}", flush=True)
 
     def _run(
-        self, ring: Ring, name: str, column: str, seed: str, cell: Cell, *, inside: bool
+        self, ring: ContainerRing, name: str, column: str, seed: str, cell: Cell, *, inside: bool
     ) -> bool:
         """Run a job; return whether it counts."""
-        told: list[str] = []
+        events: list[str] = []
         try:
-            took_s = ring.hurt(column, random.Random(seed), inside=inside, told=told)
+            took_s = ring.inject(column, random.Random(seed), inside=inside, notes=events)
             healed_s = ring.heal()
-        except TookNoHold as reason:
+        except FaultHadNoEffect as reason:
             print(f"    not counted: {reason}", flush=True)
             with contextlib.suppress(MapReduceError):
                 ring.heal()
@@ -400,8 +408,8 @@ class Table:
             self._end_ring()
             return False
         except (MapReduceError, AssertionError) as error:
-            replay = f"python benchmarks/run.py containers/fault_matrix {name} --seed {self._options.seed}"
-            note = "\n".join([f"{seed}: {error}", *told, f"again: {replay}", ring.logs()])
+            replay = f"{COMMAND} {name} --seed {self._options.seed}"
+            note = "\n".join([f"{seed}: {error}", *events, f"again: {replay}", ring.logs()])
             cell.failures.append(note)
             print(f"FAILED {note}", flush=True)
             if self._options.notes is not None:
@@ -412,7 +420,7 @@ class Table:
         cell.times_s.append(took_s)
         cell.ratios.append(took_s / ring.undisturbed_s)
         cell.healed_s.append(healed_s)
-        story = "; ".join(line.strip() for line in told)
+        story = "; ".join(line.strip() for line in events)
         print(f"    {took_s:5.1f} s, whole {healed_s:.1f} s later: {story}", flush=True)
         return True
 
@@ -422,10 +430,10 @@ class Table:
             self._ring = None
 
     def show(self) -> None:
-        """Print the table for docs/reliability.md."""
+        """Print the table as Markdown."""
         print("\n| what | undisturbed | node | master | two | whole again |")
         print("|---" * 6 + "|")
-        for row, (what, _) in ROWS.items():
+        for row, (description, _) in ROWS.items():
             cells = {c: self.cells.get(f"{row}:{c}") for c in COLUMNS}
             if not any(cells.values()):
                 continue
@@ -434,7 +442,7 @@ class Table:
             before = f"{statistics.median(undisturbed_s):.0f} s" if undisturbed_s else "-"
             after = f"{statistics.median(healed):.0f} s" if healed else "-"
             texts = [str(cells[column] or "-") for column in COLUMNS]
-            print(f"| {what} | {before} | {' | '.join(texts)} | {after} |")
+            print(f"| {description} | {before} | {' | '.join(texts)} | {after} |")
 
 
 def main() -> int:
@@ -462,7 +470,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stops the containers
     print(measure.describe_machine(), flush=True)
     with tempfile.TemporaryDirectory(prefix="container-faults-") as folder:
-        table = Table(options, sequential_digest(options.text), Path(folder))
+        table = FaultTable(options, sequential_digest(options.text), Path(folder))
         table.fill()
     return 1 if any(cell.failures for cell in table.cells.values()) else 0
 

@@ -62,7 +62,7 @@ def pieces_of(text: Path, count: int) -> list[str]:
     return ["".join(lines[first : first + step]) for first in range(0, len(lines), step)]
 
 
-class Watch:
+class RingMonitor:
     """Prints at intervals how many pieces each node has done, until it is closed."""
 
     def __init__(self, job: JobHandle) -> None:
@@ -86,15 +86,15 @@ class Watch:
             self.tell(f"pieces by node  {shares}")
             self._known = now
 
-    def tell(self, what: str) -> None:
-        print(f"{time.monotonic() - self._start_s:6.1f} s  {what}", flush=True)
+    def tell(self, event: str) -> None:
+        print(f"{time.monotonic() - self._start_s:6.1f} s  {event}", flush=True)
 
     def close(self) -> None:
         self._closing.set()
         self._thread.join()
 
 
-def rolling(cluster: Cluster, watch: Watch, job: JobHandle) -> None:
+def rolling(cluster: Cluster, watch: RingMonitor, job: JobHandle) -> None:
     nodes = [cluster.inspect(name) for name in cluster.containers()]
     addresses = [node.address for node in nodes]
     for node in nodes:
@@ -106,7 +106,7 @@ def rolling(cluster: Cluster, watch: Watch, job: JobHandle) -> None:
         watch.tell(f"{node.name} is back, and nothing lacks copies")
 
 
-def scale(cluster: Cluster, watch: Watch, job: JobHandle) -> None:
+def scale(cluster: Cluster, watch: RingMonitor, job: JobHandle) -> None:
     def to(nodes: int) -> None:
         watch.tell(f"to {nodes} nodes")
         cluster.script("batch_scale", cluster.name, str(nodes))
@@ -155,7 +155,7 @@ def operate(
         while before.state != "done":
             time.sleep(0.2)
         job = server.startup(pieces, map_function, total, total)
-        watch = Watch(job)
+        watch = RingMonitor(job)
         try:
             {"rolling": rolling, "scale": scale}[options.what](cluster, watch, job)
             results = job.result(RESULT_S_MAX)

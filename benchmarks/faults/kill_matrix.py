@@ -4,9 +4,9 @@
                                      [--victims …] [--moments …] [--table]
 
 Each cell of the table has ``--times`` jobs on a ring of five real node processes. The job runs up
-to the moment, where its functions wait (``pausing_job.py``); the victim gets SIGKILL; the job continues,
-and its results are compared with those of one loop. Then the dead nodes restart, and the next job
-begins when the ring is ideal and each block has all its copies.
+to the moment, where its functions wait (``pausing_job.py``); the victim gets SIGKILL; the job
+continues, and its results are compared with those of one loop. Then the dead nodes restart, and the
+next job begins when the ring is ideal and each block has all its copies.
 
 Victims:   worker      a worker process that is running a task
            node        a node that is not the job's master, with a task if possible
@@ -46,9 +46,9 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 
 from faults import kill_matrix_table, pausing_job
-from faults.kill_matrix_runner import MOMENTS, NONE, VICTIMS, Matrix, NotThere
+from faults.kill_matrix_runner import MOMENTS, NONE, VICTIMS, KillRunner, MomentMissed
 from faults.kill_matrix_table import Row
-from faults.pausing_job import Points
+from faults.pausing_job import PausePoints
 from lib import measure
 from map_reduce.testing import sequential
 
@@ -63,18 +63,18 @@ def fill(victim: str, moments: list[str], upto: int, seed: int, rows: Path) -> N
     if all(counts[victim, moment] >= upto for moment in moments):
         return
     expected = pausing_job.texts(
-        sequential(pausing_job.items(), *pausing_job.functions(Points(Path(), "none", 0)))
+        sequential(pausing_job.items(), *pausing_job.functions(PausePoints(Path(), "none", 0)))
     )
-    matrix = Matrix(seed, expected, victim)
+    matrix = KillRunner(seed, expected, victim)
     try:
         for moment in moments:
             for _ in range(counts[victim, moment], upto):
-                one(matrix, victim, moment, rows)
+                run_one_job(matrix, victim, moment, rows)
     finally:
         matrix.close()
 
 
-def one(matrix: Matrix, victim: str, moment: str, rows: Path) -> None:
+def run_one_job(matrix: KillRunner, victim: str, moment: str, rows: Path) -> None:
     """Run a job, write its row, and wait until the ring is whole again."""
     for _ in range(TRIES_MAX):
         at = datetime.datetime.now(datetime.timezone.utc).strftime("%H%M%S")
@@ -82,7 +82,7 @@ def one(matrix: Matrix, victim: str, moment: str, rows: Path) -> None:
         took_s, problem = 0.0, ""
         try:
             took_s, problem = matrix.run(victim, moment, evidence)
-        except NotThere as error:
+        except MomentMissed as error:
             print(f"    not counted: {error}", file=sys.stderr, flush=True)
             matrix.renew()  # tasks of that job can still occupy the slots
             continue
@@ -115,7 +115,11 @@ def main() -> int:
             pending = []
             for upto in rounds:
                 for victim in options.victims:
-                    moments = [one for one in options.moments if (victim, one) not in NONE]
+                    moments = [
+                        moment_name
+                        for moment_name in options.moments
+                        if (victim, moment_name) not in NONE
+                    ]
                     times, seed = min(upto, options.times), options.seed * 1000 + upto
                     rows = options.rows.absolute()
                     pending.append(pool.submit(fill, victim, moments, times, seed, rows))

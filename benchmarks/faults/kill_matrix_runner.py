@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from faults import pausing_job
-from faults.pausing_job import Points
+from faults.pausing_job import PausePoints
 from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_report import report_text
@@ -72,11 +72,11 @@ RESULT_S_MAX = 120.0
 POLL_S = 0.005
 
 
-class NotThere(Exception):
+class MomentMissed(Exception):
     """The job did not reach the moment, or there was no victim, so this run does not count."""
 
 
-class Running:
+class ClientThread:
     """A job that a thread of this process, or a client process, has submitted and waits for.
 
     Attributes:
@@ -84,7 +84,7 @@ class Running:
         error: the reason if there are none.
     """
 
-    def __init__(self, cluster: ChaosCluster, at: Points, *, submit_slowly: bool) -> None:
+    def __init__(self, cluster: ChaosCluster, at: PausePoints, *, submit_slowly: bool) -> None:
         self._cluster = cluster
         self._at = at
         self._submit_slowly = submit_slowly
@@ -108,7 +108,7 @@ class Running:
         return not self._thread.is_alive()
 
     def kill(self) -> None:
-        raise NotThere("this client is a thread of ours")
+        raise MomentMissed("this client is a thread of ours")
 
     def wait(self) -> None:
         """Wait until the client has results or an error."""
@@ -121,7 +121,7 @@ class ClientProcess:
     """A client process that can be killed; another client then attaches to its job. Otherwise like
     Running."""
 
-    def __init__(self, cluster: ChaosCluster, at: Points) -> None:
+    def __init__(self, cluster: ChaosCluster, at: PausePoints) -> None:
         script = Path(__file__).with_name("kill_matrix_client.py")
         address = str(cluster.running[0].address)
         self._folder = Path(at.folder)
@@ -156,7 +156,7 @@ class ClientProcess:
             self._server.close()
 
 
-class Matrix:
+class KillRunner:
     """A ring, and the jobs that run on it one after another."""
 
     def __init__(self, seed: int, expected: dict[str, str], victim: str) -> None:
@@ -166,7 +166,7 @@ class Matrix:
         self._seed = seed
         self._folder = tempfile.TemporaryDirectory(prefix="kill-matrix-")
         self._cluster = self._new()
-        self._running: Running | ClientProcess | None = None
+        self._running: ClientThread | ClientProcess | None = None
 
     def _new(self) -> ChaosCluster:
         settings = {**SETTINGS, **(QUICKLY if self._victim == "all but one" else {})}
@@ -183,17 +183,17 @@ class Matrix:
         After a problem, the folder ``evidence`` contains information about it.
 
         Raises:
-            NotThere: the job did not reach the moment, or there was no such victim.
+            MomentMissed: the job did not reach the moment, or there was no such victim.
         """
         del self._cluster.story[:]
         self._running = None
         # Kept until the matrix is closed, because processes that wait at a gate must see it open.
         folder = Path(tempfile.mkdtemp(dir=self._folder.name))
-        at = Points(folder, STOPS.get(moment, moment), os.getpid())
+        at = PausePoints(folder, STOPS.get(moment, moment), os.getpid())
         try:
-            return self._one(at, victim, moment), ""
+            return self._run_job(at, victim, moment), ""
         except (MapReduceError, AssertionError) as error:
-            self._keep(evidence, at, str(error))
+            self._save_evidence(evidence, at, str(error))
             return 0.0, str(error)
         finally:
             at.open()
@@ -210,7 +210,7 @@ class Matrix:
             print(f"    this machine does not start a node in time: {error}", file=sys.stderr)
             self.renew()
         except MapReduceError as error:
-            self._keep(evidence, None, str(error))
+            self._save_evidence(evidence, None, str(error))
             self.renew()
             return f"afterwards: {error}"
         return ""
@@ -220,30 +220,30 @@ class Matrix:
         self._cluster.close()
         self._cluster = self._new()
 
-    def _keep(self, evidence: Path, at: Points | None, problem: str) -> None:
+    def _save_evidence(self, evidence: Path, at: PausePoints | None, problem: str) -> None:
         """Store everything that is known about a ring with a problem."""
         evidence.mkdir(parents=True, exist_ok=True)
         job = None if self._running is None else self._running.job
-        told = [problem, "", *self._cluster.story, ""]
-        asked: list[tuple[str, Callable[[], object]]] = [
+        lines = [problem, "", *self._cluster.story, ""]
+        probes: list[tuple[str, Callable[[], object]]] = [
             ("the ring", lambda: report_text(self._cluster.report())),
             ("the status", lambda: status_text(cluster_status(self._an_address()))),
             ("the nodes", lambda: "\n".join(map(repr, self._cluster.nodes))),
         ]
         if job is not None:
-            asked.append(("the job", lambda: self._about(job.id)))
+            probes.append(("the job", lambda: self._describe_job(job.id)))
         if at is not None:
-            asked.append(("who waits at the gate", at.marks))
-        for what, ask in asked:
+            probes.append(("who waits at the gate", at.marks))
+        for description, ask in probes:
             try:
-                told += [f"-- {what}", str(ask()), ""]
+                lines += [f"-- {description}", str(ask()), ""]
             except Exception as error:  # noqa: BLE001  # an error is evidence, too
-                told += [f"-- {what}: {type(error).__name__}: {error}", ""]
+                lines += [f"-- {description}: {type(error).__name__}: {error}", ""]
         self._cluster.dump_stacks()
-        (evidence / "told.txt").write_text("\n".join(told))
+        (evidence / "told.txt").write_text("\n".join(lines))
         shutil.copy(self._cluster.log_path, evidence / "nodes.log")
 
-    def _about(self, job_id: str) -> str:
+    def _describe_job(self, job_id: str) -> str:
         with self._cluster.server() as server:
             job = server.attach(job_id)
             return f"{job_id} {job.progress}, waiting for {job.waiting_for}"
@@ -251,17 +251,17 @@ class Matrix:
     def _an_address(self) -> str:
         return str(self._cluster.running[0].address)
 
-    def _one(self, at: Points, victim: str, moment: str) -> float:
+    def _run_job(self, at: PausePoints, victim: str, moment: str) -> float:
         """Return the seconds from the death to the result. Raises AssertionError if the result is
         wrong."""
-        running: Running | ClientProcess
+        running: ClientThread | ClientProcess
         if victim == "client":
             running = ClientProcess(self._cluster, at)
         else:
-            running = Running(self._cluster, at, submit_slowly=moment == "submit")
+            running = ClientThread(self._cluster, at, submit_slowly=moment == "submit")
         self._running = running
         self._await_point(running, at, moment)
-        kill = self._aim(victim, running, at)
+        kill = self._choose_kill(victim, running, at)
         if moment in AFTER_S_MAX:
             at.open()
             time.sleep(self.draw.uniform(0, AFTER_S_MAX[moment]))
@@ -269,7 +269,7 @@ class Matrix:
         try:
             kill()
         except NoNodeError as error:
-            raise NotThere(f"this machine does not start a node in time: {error}") from error
+            raise MomentMissed(f"this machine does not start a node in time: {error}") from error
         at.open()
         running.wait()
         took_s = time.monotonic() - start_s
@@ -277,9 +277,11 @@ class Matrix:
         assert running.results == self._expected, "the answer differs"
         return took_s
 
-    def _await_point(self, running: Running | ClientProcess, at: Points, moment: str) -> None:
-        wanted = NODES if moment in ("map", "reduce") else 1
-        self._await(lambda: len(at.marks()) >= wanted, running, f"the job comes to {moment}")
+    def _await_point(
+        self, running: ClientThread | ClientProcess, at: PausePoints, moment: str
+    ) -> None:
+        marks_needed = NODES if moment in ("map", "reduce") else 1
+        self._await(lambda: len(at.marks()) >= marks_needed, running, f"the job comes to {moment}")
         if moment == "between":
             self._await(
                 lambda: (
@@ -292,18 +294,18 @@ class Matrix:
             )
 
     def _await(
-        self, holds: Callable[[], bool], running: Running | ClientProcess, what: str
+        self, condition: Callable[[], bool], running: ClientThread | ClientProcess, description: str
     ) -> None:
         until_s = time.monotonic() + POINT_S_MAX
-        while not holds():
+        while not condition():
             if running.ended:
                 raise AssertionError(f"before anybody died: {running.error or 'it was done'}")
             if time.monotonic() > until_s:
-                raise NotThere(f"not within {POINT_S_MAX:g} s: {what}")
+                raise MomentMissed(f"not within {POINT_S_MAX:g} s: {description}")
             time.sleep(POLL_S)
 
-    def _aim(
-        self, victim: str, running: Running | ClientProcess, at: Points
+    def _choose_kill(
+        self, victim: str, running: ClientThread | ClientProcess, at: PausePoints
     ) -> Callable[[], object]:
         """Find the victim; return the function that kills it."""
         cluster = self._cluster
@@ -331,7 +333,7 @@ class Matrix:
             cluster.nodes.remove(victim)
             cluster.await_copies()
 
-    def _kill_majority(self, running: Running | ClientProcess, at: Points) -> None:
+    def _kill_majority(self, running: ClientThread | ClientProcess, at: PausePoints) -> None:
         victims = self._cluster.kill_random(NODES // 2 + 1)
         at.open()
         until_s = time.monotonic() + POINT_S_MAX
@@ -347,7 +349,7 @@ class Matrix:
             self._cluster.restart(victim)
         assert running.ended or named & dead, "the job does not say for whom it waits"
 
-    def _node(self, victim: str, at: Points) -> ChaosNode:
+    def _node(self, victim: str, at: PausePoints) -> ChaosNode:
         access = self._cluster.access()
         try:
             job_id = self._job_id(access)
@@ -364,7 +366,7 @@ class Matrix:
                 busy = {mark.node_pid for mark in at.marks()}
                 others = [node for node in others if node.pid in busy] or others
             if not others:
-                raise NotThere(f"there is no {victim} but the master")
+                raise MomentMissed(f"there is no {victim} but the master")
             return self.draw.choice(others)
         finally:
             access.close()
@@ -381,7 +383,7 @@ class Matrix:
             listed = perform(difference(member, everything, Inventory()), access.peers.ask)
             for ref in listed.only_there:
                 return names.job_of(ref.name)
-        raise NotThere("no block of the job is on the ring yet")
+        raise MomentMissed("no block of the job is on the ring yet")
 
     def _master(self, access: Access, job_id: str) -> ChaosNode:
         """Return the job's master; before the job is submitted, the node that would become it."""

@@ -1,6 +1,7 @@
 """Run small jobs one after another on a ring of three, with a kill every few seconds.
 
-    python benchmarks/run.py faults/many_jobs [--jobs 1000] [--kill-every-s 3] [--deleted-jobs-max 100000]
+    python benchmarks/run.py faults/many_jobs [--jobs 1000] [--kill-every-s 3]
+        [--deleted-jobs-max 100000]
 
 A seed decides what is killed: worker processes of any node, and the second or third node, which
 restart at once. A ring of three survives one loss at a time, so the next node is killed when the
@@ -154,8 +155,8 @@ def main() -> int:
                             wrong.append(f"job {number}: another answer")
                     if number % max(1, options.jobs // LOOKS) == 0:
                         memory_kib.append(first.memory_info().rss / 1024)
-                        told = f"{number + 1} jobs, {memory_kib[-1] / 1024:.2f} MiB"
-                        print(told, file=sys.stderr, flush=True)
+                        progress = f"{number + 1} jobs, {memory_kib[-1] / 1024:.2f} MiB"
+                        print(progress, file=sys.stderr, flush=True)
             took_s = time.monotonic() - begin_s
             left = left_over(cluster, Path(name), before)
         remains = [path.name for path in Path(name).iterdir()]

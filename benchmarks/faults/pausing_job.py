@@ -44,7 +44,7 @@ class Mark(NamedTuple):
     node_pid: int
 
 
-class Points:
+class PausePoints:
     """The marks and gates of one job; pickled with its functions.
 
     Args:
@@ -97,7 +97,7 @@ def _node_of(parent: int) -> int:
 class Result:
     """A result of reduce: some bytes that depend on all values and their order."""
 
-    def __init__(self, text: str, points: Points) -> None:
+    def __init__(self, text: str, points: PausePoints) -> None:
         self.text = text
         self._points = points
 
@@ -120,7 +120,7 @@ def items() -> list[str]:
 class Input:
     """The same input with unknown length; reading it stops in the middle."""
 
-    def __init__(self, points: Points) -> None:
+    def __init__(self, points: PausePoints) -> None:
         self._points = points
 
     def __iter__(self) -> Iterator[str]:
@@ -130,7 +130,7 @@ class Input:
             yield item
 
 
-def functions(points: Points) -> tuple[Callable[..., Any], Callable[..., Any]]:
+def functions(points: PausePoints) -> tuple[Callable[..., Any], Callable[..., Any]]:
     """Return the map and the reduce function of the job."""
 
     def map_item(number: int, item: str) -> Iterator[tuple[str, str]]:

@@ -1,6 +1,7 @@
 """Simulate a year of a cluster in an hour: certificates, disks and nodes end again and again.
 
-    sudo python benchmarks/run.py faults/soak [--minutes 60] [--event-every-s 20] [--upgrade-from 0e30224]
+    sudo python benchmarks/run.py faults/soak [--minutes 60] [--event-every-s 20]
+        [--upgrade-from 0e30224]
 
 Five nodes run jobs all the time.
 
@@ -113,8 +114,15 @@ def disks(folder: Path) -> Iterator[tuple[list[Path], bool]]:
         for path in folders:
             path.mkdir(mode=0o700)
             if os.geteuid() == 0:
-                how = ["-t", "tmpfs", "-o", f"size={DISK_MB}m,mode=0700", "tmpfs", str(path)]
-                if subprocess.run(["mount", *how], check=False).returncode == 0:
+                mount_options = [
+                    "-t",
+                    "tmpfs",
+                    "-o",
+                    f"size={DISK_MB}m,mode=0700",
+                    "tmpfs",
+                    str(path),
+                ]
+                if subprocess.run(["mount", *mount_options], check=False).returncode == 0:
                     mounted.append(path)
         yield folders, len(mounted) == NODES
     finally:
@@ -122,7 +130,7 @@ def disks(folder: Path) -> Iterator[tuple[list[Path], bool]]:
             subprocess.run(["umount", path], check=False)
 
 
-def code_of(commit: str, folder: Path) -> Path:
+def export_package(commit: str, folder: Path) -> Path:
     """Write the package of another version to this new folder, and return the folder.
 
     Raises:
@@ -135,7 +143,7 @@ def code_of(commit: str, folder: Path) -> Path:
     return folder
 
 
-def run_part(
+def run_phase(
     code: Path, env: Mapping[str, str], options: Sequence[str], left: Sequence[Any]
 ) -> dict[str, Any]:
     """Run a part of the year, and return its report; other output goes to standard error.
@@ -164,15 +172,15 @@ def run_part(
 def thirds(looks: Sequence[tuple[float, float, int]]) -> list[tuple[float, int]]:
     """Return the largest memory and the number of new log lines in each third of the time."""
     length_s = looks[-1][0] / 3
-    found = []
+    averages = []
     for third in range(3):
         begin_s, end_s = third * length_s, (third + 1) * length_s
-        part = [one for one in looks if begin_s <= one[0] <= end_s]
-        found.append((max(size for _, size, _ in part), part[-1][2] - part[0][2]))
-    return found
+        part = [sample for sample in looks if begin_s <= sample[0] <= end_s]
+        averages.append((max(size for _, size, _ in part), part[-1][2] - part[0][2]))
+    return averages
 
 
-def tell(name: str, part: Mapping[str, Any]) -> bool:
+def print_outcomes(name: str, part: Mapping[str, Any]) -> bool:
     """Print the outcomes of a part's jobs; return whether all was well."""
     wrong = [*part["wrong"], *part["lost"]]
     events = ", ".join(f"{count} {kind}" for kind, count in part["events"].items())
@@ -180,8 +188,8 @@ def tell(name: str, part: Mapping[str, Any]) -> bool:
         f"{name}: {part['jobs']} jobs, {part['jobs'] - len(part['wrong'])} right; nodes: {events}"
     )
     if part["fetched"]:
-        there = part["fetched"] - len(part["lost"])
-        print(f"of {part['fetched']} jobs from before the upgrade, {there} gave the right answer")
+        intact = part["fetched"] - len(part["lost"])
+        print(f"of {part['fetched']} jobs from before the upgrade, {intact} gave the right answer")
     if part["problem"]:
         print(f"the ring did not heal: {part['problem']}")
     if wrong:
@@ -211,23 +219,25 @@ def main() -> int:
         alike += ["--event-every-s", str(options.event_every_s), "--seed", str(options.seed)]
         left, first = [], 0
         if options.upgrade_from:
-            mine = ["--seconds", str(seconds * OLD_SHARE), "--events", *OLD_EVENTS]
-            mine += ["--leave", str(LEFT_ENDED), str(LEFT_AT_WORK)]
-            code = code_of(options.upgrade_from, Path(name) / "code")
-            old = run_part(code, env, [*alike, *mine], [])
+            phase_options = ["--seconds", str(seconds * OLD_SHARE), "--events", *OLD_EVENTS]
+            phase_options += ["--leave", str(LEFT_ENDED), str(LEFT_AT_WORK)]
+            code = export_package(options.upgrade_from, Path(name) / "code")
+            old = run_phase(code, env, [*alike, *phase_options], [])
             seconds -= seconds * OLD_SHARE
             left, first = old["left"], old["jobs"] + len(old["left"])
-            is_well = tell("before the upgrade", old)
-        mine = ["--seconds", str(seconds), "--first", str(first)]
-        mine += [] if can_be_full else ["--events", "killed", "stopped", "frozen"]
-        mine += ["--keep-log", str(options.keep_log.absolute())] if options.keep_log else []
-        part = run_part(ROOT, env, [*alike, *mine], left)
-    is_well = tell("this version", part) and is_well
+            is_well = print_outcomes("before the upgrade", old)
+        phase_options = ["--seconds", str(seconds), "--first", str(first)]
+        phase_options += [] if can_be_full else ["--events", "killed", "stopped", "frozen"]
+        phase_options += (
+            ["--keep-log", str(options.keep_log.absolute())] if options.keep_log else []
+        )
+        part = run_phase(ROOT, env, [*alike, *phase_options], left)
+    is_well = print_outcomes("this version", part) and is_well
     print(f"certificates renewed {certificates.renewals} times")
-    found = thirds(part["looks"])
-    told = "; ".join(f"{size:.1f} MiB, {lines} lines" for size, lines in found)
-    print(f"largest node and new lines of the log in each third of the time: {told}")
-    (memory, lines), _, (memory_now, lines_now) = found
+    averages = thirds(part["looks"])
+    summary = "; ".join(f"{size:.1f} MiB, {lines} lines" for size, lines in averages)
+    print(f"largest node and new lines of the log in each third of the time: {summary}")
+    (memory, lines), _, (memory_now, lines_now) = averages
     grows = memory_now > GROWTH_MAX * memory or lines_now > max(100, 2 * lines)
     return 0 if is_well and not grows else 1
 

@@ -53,16 +53,16 @@ def total(word: str, counts: list[int]) -> int:
     return sum(counts)
 
 
-def lines_of(number: int) -> list[str]:
+def make_lines(number: int) -> list[str]:
     """Return the input of a job, which differs for each number."""
     return [f"common word{n % 7} job{number} x{n}" for n in range(50 + number % 400)]
 
 
-def answer_of(number: int) -> dict[str, int]:
-    return sequential(lines_of(number), count, total)
+def expected_counts(number: int) -> dict[str, int]:
+    return sequential(make_lines(number), count, total)
 
 
-class LastingCluster(ChaosCluster):
+class PersistentCluster(ChaosCluster):
     """A cluster whose data folders exist before it and stay after it."""
 
     def __init__(self, folders: Sequence[Path], **options: Any) -> None:
@@ -85,10 +85,10 @@ class LastingCluster(ChaosCluster):
                 self.kill(node)
 
 
-class Events:
+class FaultInjector:
     """Injects faults one after another, until the ``with`` block ends."""
 
-    def __init__(self, cluster: LastingCluster, every_s: float, kinds: Sequence[str]) -> None:
+    def __init__(self, cluster: PersistentCluster, every_s: float, kinds: Sequence[str]) -> None:
         self._cluster = cluster
         self._every_s = every_s
         self._kinds = kinds
@@ -97,7 +97,7 @@ class Events:
         self.counts: Counter[str] = Counter()
         self.problem = ""
 
-    def __enter__(self) -> Events:
+    def __enter__(self) -> FaultInjector:
         self._thread.start()
         return self
 
@@ -111,13 +111,13 @@ class Events:
             while not self._stop.wait(draw.uniform(0.5, 1.5) * self._every_s):
                 kind, node = draw.choice(self._kinds), draw.choice(self._cluster.nodes)
                 print(f"{time.strftime('%X')} {kind}: {node}", file=sys.stderr, flush=True)
-                self._happen(kind, node)
+                self._inject(kind, node)
                 self._cluster.await_copies()
                 self.counts[kind] += 1
         except MapReduceError as error:
             self.problem = str(error)
 
-    def _happen(self, kind: str, node: ChaosNode) -> None:
+    def _inject(self, kind: str, node: ChaosNode) -> None:
         if kind == "frozen":
             self._cluster.pause(node)
             self._stop.wait(FROZEN_S)
@@ -136,10 +136,10 @@ class Events:
             self._cluster.restart(node)
 
 
-class Watch:
+class GrowthMonitor:
     """Measures memory and log after each job."""
 
-    def __init__(self, cluster: LastingCluster) -> None:
+    def __init__(self, cluster: PersistentCluster) -> None:
         self._cluster = cluster
         self._begin_s = time.monotonic()
         self.looks: list[tuple[float, float, int]] = []  # seconds, largest node's MiB, log lines
@@ -155,26 +155,28 @@ class Watch:
         self.looks.append((time.monotonic() - self._begin_s, max(sizes, default=0.0), lines))
 
 
-def problem_of(number: int, result: Callable[[], dict[str, int]]) -> str:
+def check_answer(number: int, result: Callable[[], dict[str, int]]) -> str:
     """Return the problem with a job's answer; "" if it is right."""
     try:
-        found = result()
+        actual = result()
     except MapReduceError as error:
         return f"job {number}: {type(error).__name__}: {error}"
-    return "" if found == answer_of(number) else f"job {number}: another answer"
+    return "" if actual == expected_counts(number) else f"job {number}: another answer"
 
 
 def run(server: ServerInterface, number: int) -> dict[str, int]:
-    return server.startup(lines_of(number), count, total).result(RESULT_S_MAX)
+    return server.startup(make_lines(number), count, total).result(RESULT_S_MAX)
 
 
-def run_jobs(server: ServerInterface, first: int, until: Callable[[], bool], watch: Watch) -> Any:
+def run_jobs(
+    server: ServerInterface, first: int, until: Callable[[], bool], watch: GrowthMonitor
+) -> Any:
     """Run jobs one after another; return the problem of each, "" if it was right."""
     problems: list[str] = []
     while not until():
         number = first + len(problems)
 
-        problems.append(problem_of(number, partial(run, server, number)))
+        problems.append(check_answer(number, partial(run, server, number)))
         watch.look()
     return problems
 
@@ -185,7 +187,7 @@ def fetch(server: ServerInterface, left: Sequence[Left]) -> list[str]:
     def result(job_id: str) -> dict[str, int]:
         return server.attach(job_id).result(RESULT_S_MAX)
 
-    return [problem_of(job["number"], partial(result, job["id"])) for job in left]
+    return [check_answer(job["number"], partial(result, job["id"])) for job in left]
 
 
 def leave(server: ServerInterface, first: int, ended: int, at_work: int) -> list[Left]:
@@ -193,7 +195,7 @@ def leave(server: ServerInterface, first: int, ended: int, at_work: int) -> list
     left = []
     for number in range(first, first + ended + at_work):
         is_slow = number >= first + ended
-        job = server.startup(lines_of(number), count_slowly if is_slow else count, total)
+        job = server.startup(make_lines(number), count_slowly if is_slow else count, total)
         if not is_slow:
             job.wait(RESULT_S_MAX)
         left.append({"id": job.id, "number": number})
@@ -215,12 +217,12 @@ def main() -> None:
     logging.disable()  # of this client, whose certificates always end soon
     before: list[Left] = json.loads(sys.stdin.read() or "[]")
     until_s = time.monotonic() + options.seconds
-    cluster = LastingCluster(options.folders, seed=options.seed, settings=options.settings)
+    cluster = PersistentCluster(options.folders, seed=options.seed, settings=options.settings)
     try:
         with cluster.server() as server:
-            watch = Watch(cluster)
+            watch = GrowthMonitor(cluster)
             fetched = fetch(server, before)
-            with Events(cluster, options.event_every_s, options.events) as events:
+            with FaultInjector(cluster, options.event_every_s, options.events) as events:
                 problems = run_jobs(
                     server,
                     options.first,

@@ -176,29 +176,29 @@ def _lost() -> Plot:
 
 def _churn() -> Plot:
     plot = Plot("Lookups during churn", "joins, and crashes, each second", "% of lookups")
-    for name, told in (
+    for name, label in (
         ("churn_sigcomm", "500 members, lists and fingers, round each 30 s"),
         ("churn_view", "200 members, views, each 0.5 s"),
     ):
         rows = rows_of(name)
         plot.line(
-            f"{told}: a timeout or wrong", points(rows, "rate", "failed without retries", 100)
+            f"{label}: a timeout or wrong", points(rows, "rate", "failed without retries", 100)
         )
         both = [
             (float(row["rate"]), 100 * (float(row["failed"]) + float(row["stale"]))) for row in rows
         ]
-        plot.line(f"{told}: wrong or none", both)
+        plot.line(f"{label}: wrong or none", both)
     return plot
 
 
 def _upkeep() -> Plot:
     plot = Plot("Maintenance", "members", "KB sent by each, each second", log_x=True)
     for name, known in (("upkeep", "lists and fingers"), ("upkeep_view", "with the view")):
-        for session, told in (("0", "nobody comes or goes"), ("600", "they stay 10 min")):
+        for session, label in (("0", "nobody comes or goes"), ("600", "they stay 10 min")):
             chosen = points(
                 rows_of(name), "members", "bytes each s", 0.001, **{"session s": session}
             )
-            plot.line(f"{known}, {told}", chosen)
+            plot.line(f"{known}, {label}", chosen)
     return plot
 
 

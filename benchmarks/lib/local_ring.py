@@ -21,7 +21,7 @@ def command(env: Mapping[str, str], *arguments: str) -> str:
 
 
 @contextlib.contextmanager
-def of_processes(env: Mapping[str, str]) -> Iterator[None]:
+def running_ring(env: Mapping[str, str]) -> Iterator[None]:
     """Run a ring; clients with the same ``env`` find it, because that names the cluster file."""
     command(env, "cluster", "--nodes", str(NODES), "--detach")
     pids = node_pids(env)

@@ -40,7 +40,7 @@ class Contender:
 
 
 @dataclass
-class Record:
+class Timings:
     """The results of a contender's runs."""
 
     times_s: list[float] = field(default_factory=list)
@@ -75,7 +75,7 @@ def report(counts: Mapping[str, int]) -> None:
 
 
 @contextlib.contextmanager
-def surroundings() -> Iterator[dict[str, str]]:
+def isolated_environment() -> Iterator[dict[str, str]]:
     """Yield the environment for a benchmark's programs: their own temporary folder and cluster
     file, so that they do not use a running cluster, and only loopback. From then on SIGTERM
     ends the benchmark as Ctrl-C does, so that it stops its programs and deletes its files."""
@@ -128,9 +128,9 @@ def run(command: Sequence[str], env: Mapping[str, str], timeout_s: float = TIMEO
 
 def compete(
     contenders: Sequence[Contender], rounds: int, env: Mapping[str, str]
-) -> dict[str, Record]:
+) -> dict[str, Timings]:
     """Run each contender once in each round; leave out a contender after it has failed."""
-    records = {contender.name: Record() for contender in contenders}
+    records = {contender.name: Timings() for contender in contenders}
     for number in range(rounds):
         for contender in contenders:
             record = records[contender.name]
@@ -142,11 +142,11 @@ def compete(
                     before = time.perf_counter()
                     output = run(contender.command, env)
                     took_s = time.perf_counter() - before
-                said = json.loads(output.splitlines()[-1])
-                if record.digest not in ("", said["digest"]):
+                reported = json.loads(output.splitlines()[-1])
+                if record.digest not in ("", reported["digest"]):
                     record.failure = "its answer changed from one run to the next"
-                record.digest = said["digest"]
-                record.times_s.append(took_s - said["hashing_s"])
+                record.digest = reported["digest"]
+                record.times_s.append(took_s - reported["hashing_s"])
             except (RuntimeError, ValueError, IndexError, KeyError) as error:
                 record.failure = str(error)
     return records

@@ -23,7 +23,7 @@ BURST_S = 0.001
 BURST_BYTES_MIN = 16 * 1024
 
 
-def tool(*command: str) -> str:
+def run_tool(*command: str) -> str:
     """Return the output of a program. Raises RuntimeError, with its error message, if it fails."""
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=False
@@ -52,12 +52,12 @@ class Host:
             within = ("ip", "netns", "exec", namespace, "tc", "qdisc")
             if mbit_per_s is None:
                 with contextlib.suppress(RuntimeError):  # it had no limit
-                    tool(*within, "del", "dev", device, "root")
+                    run_tool(*within, "del", "dev", device, "root")
                 continue
             burst = max(BURST_BYTES_MIN, int(mbit_per_s * 125_000 * BURST_S))
             rate = ("rate", f"{mbit_per_s:g}mbit", "burst", str(burst))
             queue = ("latency", f"{QUEUE_MS_MAX}ms")
-            tool(*within, "replace", "dev", device, "root", "tbf", *rate, *queue)
+            run_tool(*within, "replace", "dev", device, "root", "tbf", *rate, *queue)
 
 
 @contextlib.contextmanager
@@ -65,27 +65,29 @@ def network(hosts: int) -> Iterator[Sequence[Host]]:
     """Yield this many hosts that can reach one another."""
     prefix = f"mr{os.getpid()}"
     switch = f"{prefix}-switch"
-    made: list[str] = []
+    created: list[str] = []
     try:
-        tool("ip", "netns", "add", switch)
-        made.append(switch)
-        tool("ip", "-n", switch, "link", "add", "bridge", "type", "bridge")
-        tool("ip", "-n", switch, "link", "set", "bridge", "up")
-        found = [Host(prefix, number + 1) for number in range(hosts)]
-        for host in found:
-            tool("ip", "netns", "add", host.name)
-            made.append(host.name)
-            there = ("peer", "name", host.port, "netns", switch)
-            tool("ip", "link", "add", "name", "uplink", "netns", host.name, "type", "veth", *there)
-            tool("ip", "-n", host.name, "address", "add", f"{host.address}/24", "dev", "uplink")
+        run_tool("ip", "netns", "add", switch)
+        created.append(switch)
+        run_tool("ip", "-n", switch, "link", "add", "bridge", "type", "bridge")
+        run_tool("ip", "-n", switch, "link", "set", "bridge", "up")
+        members = [Host(prefix, number + 1) for number in range(hosts)]
+        for host in members:
+            run_tool("ip", "netns", "add", host.name)
+            created.append(host.name)
+            peer_end = ("peer", "name", host.port, "netns", switch)
+            run_tool(
+                "ip", "link", "add", "name", "uplink", "netns", host.name, "type", "veth", *peer_end
+            )
+            run_tool("ip", "-n", host.name, "address", "add", f"{host.address}/24", "dev", "uplink")
             for namespace, device in (
                 (host.name, "lo"),
                 (host.name, "uplink"),
                 (switch, host.port),
             ):
-                tool("ip", "-n", namespace, "link", "set", "dev", device, "up")
-            tool("ip", "-n", switch, "link", "set", host.port, "master", "bridge")
-        yield found
+                run_tool("ip", "-n", namespace, "link", "set", "dev", device, "up")
+            run_tool("ip", "-n", switch, "link", "set", host.port, "master", "bridge")
+        yield members
     finally:
-        for name in made:
-            tool("ip", "netns", "delete", name)
+        for name in created:
+            run_tool("ip", "netns", "delete", name)

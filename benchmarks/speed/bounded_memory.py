@@ -1,6 +1,7 @@
 """Run jobs over inputs that are far larger than memory, and measure their memory and time.
 
-    python benchmarks/run.py speed/bounded_memory [--megabytes 4000] [--keys 20000000] [--memory 256]
+    python benchmarks/run.py speed/bounded_memory [--megabytes 4000] [--keys 20000000]
+        [--memory 256]
 
 The first job reads a tenth of the text, the second all of it; ten times the time of the first,
 compared with the second, shows how the library scales. Each line has a key and a number; reduce
@@ -131,9 +132,9 @@ def peak_kb(pid: int) -> int:
     return next((int(line.split()[1]) for line in lines if line.startswith("VmHWM")), 0)
 
 
-def report(what: str, job: JobHandle, seconds: float, peaks: Peaks) -> None:
+def report(title: str, job: JobHandle, seconds: float, peaks: Peaks) -> None:
     print(
-        f"{what:<36}{seconds:>8.1f} s {job.report.cpu_s:>8.1f} s of processor time   "
+        f"{title:<36}{seconds:>8.1f} s {job.report.cpu_s:>8.1f} s of processor time   "
         f"worker peak {peaks.worker_kb / 1024:.0f} MiB   "
         f"node and client {peak_kb(os.getpid()) / 1024:.0f} MiB   "
         f"{job.report.spilled_bytes / 1e6:,.0f} MB spilled",
@@ -162,11 +163,11 @@ def run_key(server: ServerInterface, megabytes: int, options: Options) -> None:
     before = time.perf_counter()
     items = list(pairwise(bounds))
     job = server.startup(items, many_values, check_order, options=options)
-    found = job.result()
+    results = job.result()
     seconds = time.perf_counter() - before
     peaks.stop()
     last = f"{count - 1:010}"
-    assert found == {"the key": (count, True, f"{0:010}", last)}, found
+    assert results == {"the key": (count, True, f"{0:010}", last)}, results
     report(f"one key with {megabytes} MB of values", job, seconds, peaks)
 
 
@@ -177,23 +178,23 @@ def main() -> None:
     parser.add_argument("--value-megabytes", type=int, default=500, help="of one key's values")
     parser.add_argument("--memory", type=int, default=256, help="MiB that a worker may use")
     parser.add_argument("--slots", type=int, default=2, help="worker processes")
-    asked = parser.parse_args()
-    options = Options(memory_mb_max=asked.memory, timeout_s=TIMEOUT_S, backups=False)
+    flags = parser.parse_args()
+    options = Options(memory_mb_max=flags.memory, timeout_s=TIMEOUT_S, backups=False)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the text is deleted
     folder = Path(tempfile.mkdtemp(prefix="bounded-"))
     try:
-        with ServerInterface(slots=asked.slots) as server:
-            run_key(server, asked.value_megabytes, options)
+        with ServerInterface(slots=flags.slots) as server:
+            run_key(server, flags.value_megabytes, options)
             runs = []
             for share in (10, 1):
-                text = write_text(folder, asked.megabytes // share, asked.keys // share)
+                text = write_text(folder, flags.megabytes // share, flags.keys // share)
                 runs.append(run_text(server, text, options))
                 for path in text.paths:
                     path.unlink()
-        for what, (tenth, whole) in zip(
+        for title, (tenth, whole) in zip(
             ("time", "processor time"), zip(*runs, strict=True), strict=True
         ):
-            print(f"{what}: all of it takes {whole / tenth / 10:.2f} x of ten times a tenth")
+            print(f"{title}: all of it takes {whole / tenth / 10:.2f} x of ten times a tenth")
     finally:
         shutil.rmtree(folder)
 

@@ -1,7 +1,7 @@
 """Count words on Dask, Ray and Spark: with map-reduce, and with the engine's own group-by.
 
     scripts/bench --engines [--megabytes 100]              makes the text and its environment
-    PYTHON benchmarks/run.py speed/engines FILE [--only dask ray]    with an interpreter that has them
+    PYTHON benchmarks/run.py speed/engines FILE [--only dask ray]   PYTHON must have them
 
 Both ways use the same running cluster on this machine, in turn. Medians are shown; the first round
 is a warm-up and does not count. A group-by may take ``--limit-s`` for all its runs. If that is too
@@ -73,8 +73,8 @@ def ray() -> Iterator[tuple[Any, Count]]:
 
     def count(path: str) -> dict[str, int]:
         lines = ray.data.read_text(path, override_num_blocks=4 * measure.processors())
-        found = lines.flat_map(lambda row: [{"word": word} for word in row["text"].split()])
-        return {row["word"]: row["count()"] for row in found.groupby("word").count().take_all()}
+        word_rows = lines.flat_map(lambda row: [{"word": word} for word in row["text"].split()])
+        return {row["word"]: row["count()"] for row in word_rows.groupby("word").count().take_all()}
 
     ray.init(num_cpus=measure.processors(), include_dashboard=False, log_to_driver=False)
     try:
@@ -156,22 +156,22 @@ class Runs:
             missing = rounds - len(self.times_s[OURS])
             arguments = [path, "--here", self.name, f"--rounds={missing}", f"--limit-s={limit_s}"]
             command = [*alone, sys.executable, __file__, *arguments]
-            with tempfile.TemporaryFile("w+", dir=env["TMPDIR"]) as told:
-                status = self._run(command, env, limit_s + CLUSTER_S_MAX, told)
+            with tempfile.TemporaryFile("w+", dir=env["TMPDIR"]) as log:
+                status = self._run(command, env, limit_s + CLUSTER_S_MAX, log)
                 if status not in (0, -signal.SIGALRM, 128 + signal.SIGALRM):
-                    told.seek(0)
-                    last = (told.read().strip() or "no message").splitlines()[-1]
+                    log.seek(0)
+                    last = (log.read().strip() or "no message").splitlines()[-1]
                     raise RuntimeError(f"ended with status {status}: {last[:200]}")
             limit_s = 0  # the group-by has had its time
 
     def _run(
-        self, command: Sequence[str], env: Mapping[str, str], wait_s: float, told: IO[str]
+        self, command: Sequence[str], env: Mapping[str, str], wait_s: float, log: IO[str]
     ) -> int:
         with subprocess.Popen(
             command,
             env=dict(env),
             stdout=subprocess.PIPE,
-            stderr=told,
+            stderr=log,
             text=True,
             start_new_session=True,
         ) as child:
@@ -214,7 +214,7 @@ def main() -> int:
     print(measure.describe_machine(), flush=True)
     can_be_alone = subprocess.run([*ALONE, "true"], capture_output=True).returncode == 0
     rows, all_right, digests = [], True, set()
-    with measure.surroundings() as env:
+    with measure.isolated_environment() as env:
         for name in options.only:
             print(f"running {name}", file=sys.stderr, flush=True)
             if name in PACKAGES and importlib.util.find_spec(PACKAGES[name]) is None:

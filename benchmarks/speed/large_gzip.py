@@ -41,12 +41,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("text", type=Path)
     parser.add_argument("--rounds", type=int, default=5)
-    asked = parser.parse_args()
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, ServerInterface("embedded") as server:
         packed = Path(folder, "text.gz")
-        with open(asked.text, "rb") as text, gzip.open(packed, "wb", compresslevel=6) as file:
+        with open(options.text, "rb") as text, gzip.open(packed, "wb", compresslevel=6) as file:
             shutil.copyfileobj(text, file)
-        if search(server, packed) != search(server, asked.text):
+        if search(server, packed) != search(server, options.text):
             raise SystemExit("the packed file gives another answer than the text")
         ways: dict[str, Callable[[], object]] = {
             "unpacking with isal": partial(unpack, igzip.open, packed),
@@ -54,12 +54,12 @@ def main() -> None:
             "map-reduce, matches": partial(search, server, packed),
         }
         times_s: dict[str, list[float]] = {name: [] for name in ways}
-        for _ in range(asked.rounds):
+        for _ in range(options.rounds):
             for name, way in ways.items():
                 began_s = time.perf_counter()
                 way()
                 times_s[name].append(time.perf_counter() - began_s)
-    medians = {name: statistics.median(some) for name, some in times_s.items()}
+    medians = {name: statistics.median(samples_s) for name, samples_s in times_s.items()}
     first_s = next(iter(medians.values()))
     rows = [(name, f"{time_s:.2f}", f"{time_s / first_s:.2f}") for name, time_s in medians.items()]
     measure.print_table(("", "seconds", "ratio"), rows)

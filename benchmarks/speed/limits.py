@@ -8,8 +8,8 @@ the result, which depends less on what else the machine does than the time that 
 largest peak memory of a process: the script with its node, a worker process, or another node. Both
 are medians.
 
-``concurrent_jobs.py`` does the same for many jobs at a time, and ``bounded_memory.py`` for inputs larger than
-memory.
+``concurrent_jobs.py`` does the same for many jobs at a time, and ``bounded_memory.py`` for inputs
+larger than memory.
 """
 
 from __future__ import annotations
@@ -109,19 +109,19 @@ def waits(number: int, file: str) -> list[tuple[str, int]]:
 
 def clients(count: int, folder: Path) -> float:
     """Let many threads wait for one job, each with its own connection."""
-    file, asked = folder / "go on", threading.Barrier(count + 1)
+    file, barrier = folder / "go on", threading.Barrier(count + 1)
     with ChaosCluster(1) as ring, ring.server() as server, ThreadPoolExecutor(count) as threads:
         job = server.startup([str(file)], waits, length)
 
         def wait(number: int) -> str:
             handle = server.attach(job.id)
-            asked.wait()
+            barrier.wait()
             handle.wait()
             return handle.state
 
         begin_s = used_s()
         answers = threads.map(wait, range(count))
-        asked.wait()
+        barrier.wait()
         file.touch()
         assert all(answer == "done" for answer in answers)
         return used_s() - begin_s
@@ -191,16 +191,16 @@ def main() -> None:
         return
     print(measure.describe_machine(), flush=True)
     rows = []
-    with measure.surroundings() as env:
+    with measure.isolated_environment() as env:
         for kind in options.only:
             tenth = {**JOBS, **OTHERS}[kind][1]
-            found: dict[int, list[list[float]]] = {tenth: [], 10 * tenth: []}
+            measurements: dict[int, list[list[float]]] = {tenth: [], 10 * tenth: []}
             for _ in range(options.rounds):
-                for size, runs in found.items():
+                for size, runs in measurements.items():
                     command = [sys.executable, __file__, "--run", kind, str(size)]
                     runs.append(json.loads(measure.run(command, env, SECONDS_MAX)))
             medians = [
-                [*map(statistics.median, zip(*runs, strict=True))] for runs in found.values()
+                [*map(statistics.median, zip(*runs, strict=True))] for runs in measurements.values()
             ]
             (one_s, one_mib), (ten_s, ten_mib) = medians
             rows.append(

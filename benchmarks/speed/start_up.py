@@ -2,9 +2,9 @@
 
     python benchmarks/run.py speed/start_up [--rounds 3] [--runs 50] [--peers-python PATH]
 
-The first table is about readme_example.py, the README's first example, in its own process: the time until
-its result is printed, and until it has ended. The second is about the same three lines as one of
-many jobs of a connected client. If Dask is installed, its LocalCluster does the same for
+The first table is about readme_example.py, the README's first example, in its own process: the time
+until its result is printed, and until it has ended. The second is about the same three lines as one
+of many jobs of a connected client. If Dask is installed, its LocalCluster does the same for
 comparison.
 """
 
@@ -70,7 +70,10 @@ def show_snippet(
             print(f"round {number + 1}/{rounds}: {name}", file=sys.stderr, flush=True)
             times[name].append(time_to_print(command, env))
     medians = {
-        name: (statistics.median(one for one, _ in runs), statistics.median(end for _, end in runs))
+        name: (
+            statistics.median(printed for printed, _ in runs),
+            statistics.median(end for _, end in runs),
+        )
         for name, runs in times.items()
     }
     print(f"\nThe README's example from process start, medians of {rounds}")
@@ -84,14 +87,12 @@ def show_snippet(
 def show_lines(commands: Mapping[str, Sequence[str]], runs: int, env: Mapping[str, str]) -> None:
     rows = []
     for name, command in commands.items():
-        with local_ring.of_processes(env) if name == OURS else contextlib.nullcontext():
+        with local_ring.running_ring(env) if name == OURS else contextlib.nullcontext():
             output = measure.run([*command, str(runs)], env, TIMEOUT_S)
         times_ms = sorted(1000 * time_s for time_s in json.loads(output.splitlines()[-1]))
         shown = (statistics.median(times_ms), times_ms[0], times_ms[-1])
         rows.append((name, *(f"{time_ms:.1f}" for time_ms in shown)))
-    print(
-        f"\nThree lines on a warm cluster (ours: a ring of {local_ring.NODES} processes), {runs} jobs"
-    )
+    print(f"\nThree lines on a warm cluster (ours: {local_ring.NODES} node processes), {runs} jobs")
     measure.print_table(("", "ms, median", "least", "most"), rows)
 
 
@@ -102,7 +103,7 @@ def main() -> None:
     parser.add_argument("--peers-python", default=sys.executable, metavar="PATH")
     arguments = parser.parse_args()
     peers = [arguments.peers_python, str(measure.CONTENDERS / "with_peers.py")]
-    with measure.surroundings() as env:
+    with measure.isolated_environment() as env:
         snippets = {OURS: [sys.executable, str(measure.CONTENDERS / "readme_example.py")]}
         lines = {OURS: [sys.executable, str(measure.CONTENDERS / "with_map_reduce.py"), "lines"]}
         print()

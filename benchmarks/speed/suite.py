@@ -1,6 +1,7 @@
 """Run a suite of workloads with other libraries and with map-reduce.
 
-    python benchmarks/run.py speed/suite SUITE DATA [--rounds 5] [--workloads w1,w4] [--contenders mp,ray]
+    python benchmarks/run.py speed/suite SUITE DATA [--rounds 5] [--workloads w1,w4]
+        [--contenders mp,ray]
         [--reference mp] [--peers-python PATH] [--log FILE] [--phases] [--map NAME [ARGUMENT]]
 
 SUITE is a folder with a program for each contender, called as ``NAME.py WORKLOAD INPUT --out
@@ -41,7 +42,7 @@ OURS = "map-reduce"
 Run = dict[str, Any]
 
 
-def inputs_of(suite: Path) -> dict[str, str]:
+def load_inputs(suite: Path) -> dict[str, str]:
     spec = importlib.util.spec_from_file_location("suite_workloads", suite / "workloads.py")
     assert spec is not None
     assert spec.loader is not None
@@ -56,7 +57,7 @@ def run_once(
     contender: str,
     python: str,
     workload: str,
-    given: str,
+    input_path: str,
     env: Mapping[str, str],
     in_phases: bool,
 ) -> Run:
@@ -67,14 +68,14 @@ def run_once(
         else suite / f"{contender}.py"
     )
     with tempfile.TemporaryDirectory(prefix="out-", dir=env["TMPDIR"]) as out:
-        command = [python, str(program), workload, given, "--out", os.path.join(out, "out")]
+        command = [python, str(program), workload, input_path, "--out", os.path.join(out, "out")]
         phases = Path(out, "phases")
         started = repr(time.clock_gettime(time.CLOCK_BOOTTIME))
         try:
-            told = {"BENCH_PHASES": str(phases)} if in_phases and contender == OURS else {}
-            output = measure.run(command, {**env, **told, "BENCH_T0": started})
+            phases_env = {"BENCH_PHASES": str(phases)} if in_phases and contender == OURS else {}
+            output = measure.run(command, {**env, **phases_env, "BENCH_T0": started})
             run: Run = json.loads(output.splitlines()[-1])
-            if told:
+            if phases_env:
                 run["phases"] = {"start": run["startup_s"], **json.loads(phases.read_text())}
         except (RuntimeError, ValueError, IndexError) as error:
             run = {"failed": str(error)}
@@ -83,13 +84,13 @@ def run_once(
 
 def show(workload: str, runs: Mapping[str, Sequence[Run]], reference: str) -> bool:
     """Print a table; return whether all answers are equal."""
-    good = {name: [run for run in some if "failed" not in run] for name, some in runs.items()}
-    hashes = {run["result_hash"] for some in good.values() for run in some}
+    good = {name: [run for run in samples if "failed" not in run] for name, samples in runs.items()}
+    hashes = {run["result_hash"] for samples in good.values() for run in samples}
     base = good[reference]
     rows = []
-    for name, some in good.items():
-        if some:
-            rows.append((name, *_cells(some, base)))
+    for name, samples in good.items():
+        if samples:
+            rows.append((name, *_cells(samples, base)))
         elif runs[name]:
             print(f"Failed: {name}: {runs[name][0]['failed']}")
     load = f", load average {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else ""
@@ -106,14 +107,14 @@ def show(workload: str, runs: Mapping[str, Sequence[Run]], reference: str) -> bo
     return len(hashes) <= 1
 
 
-def _cells(some: Sequence[Run], base: Sequence[Run]) -> tuple[str, ...]:
-    def median(name: str, runs: Sequence[Run] = some) -> float:
+def _cells(samples: Sequence[Run], base: Sequence[Run]) -> tuple[str, ...]:
+    def median(name: str, runs: Sequence[Run] = samples) -> float:
         return float(statistics.median(run[name] for run in runs))
 
-    least = min(run["total_s"] for run in some)
-    rounds = [a["total_s"] / b["total_s"] for a, b in zip(some, base, strict=False)]
+    least = min(run["total_s"] for run in samples)
+    rounds = [a["total_s"] / b["total_s"] for a, b in zip(samples, base, strict=False)]
     others = statistics.median(
-        run["others_cpu_s"] / (measure.processors() * run["total_s"]) for run in some
+        run["others_cpu_s"] / (measure.processors() * run["total_s"]) for run in samples
     )
     ratios = ["", "", ""]
     if base:
@@ -127,7 +128,7 @@ def _cells(some: Sequence[Run], base: Sequence[Run]) -> tuple[str, ...]:
         *ratios[:2],
         f"{median('cpu_s'):.2f}",
         ratios[2],
-        f"{max(run['peak_rss_mb'] for run in some):.0f}",
+        f"{max(run['peak_rss_mb'] for run in samples):.0f}",
         f"{others:.0%}",
     )
 
@@ -146,26 +147,26 @@ def main() -> None:
     parser.add_argument("--phases", action="store_true", help="show how map-reduce's time divides")
     arguments = parser.parse_args()
     suite = arguments.suite.resolve()
-    inputs = inputs_of(suite)
+    inputs = load_inputs(suite)
     names = [OURS, *arguments.contenders.split(",")]
     if arguments.reference not in names:
         parser.error(f"--contenders lacks the reference, {arguments.reference}")
     print(measure.describe_machine())
     agree = True
-    with measure.surroundings() as surroundings:
+    with measure.isolated_environment() as surroundings:
         env = {**surroundings, "PYTHONPATH": str(suite)}
         if arguments.map:
             env["BENCH_MAP"] = json.dumps(arguments.map)
         for workload in arguments.workloads.split(",") if arguments.workloads else inputs:
             name = inputs[workload]
-            given = name if name == "-" else str(arguments.data.resolve() / name)
+            input_path = name if name == "-" else str(arguments.data.resolve() / name)
             runs: dict[str, list[Run]] = {name: [] for name in names}
             for number in range(arguments.rounds):
                 for name in names:
                     python = sys.executable if name == OURS else arguments.peers_python
                     place = f"round {number + 1}/{arguments.rounds}: {workload}, {name}"
                     print(place, file=sys.stderr, flush=True)
-                    run = run_once(suite, name, python, workload, given, env, arguments.phases)
+                    run = run_once(suite, name, python, workload, input_path, env, arguments.phases)
                     runs[name].append(run)
                     if arguments.log is not None:
                         with open(arguments.log, "a") as log:

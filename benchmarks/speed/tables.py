@@ -1,7 +1,8 @@
 """Add up a column of a large table: CSV, JSON lines, Parquet; map-reduce, by hand, and peers.
 
-    python benchmarks/run.py speed/tables [--megabytes 1000] [--rounds 3] [--formats csv jsonl parquet]
-                                [--peers-python PATH]
+    python benchmarks/run.py speed/tables [--megabytes 1000] [--rounds 3]
+        [--formats csv jsonl parquet]
+        [--peers-python PATH]
 
 "By hand" is ``multiprocessing`` with a process for each processor; the processes read equal parts
 of the file and pass each row to the same function. A Dask bag calls that function, too. Contenders
@@ -85,7 +86,7 @@ def write_parquet(path: Path, rows: list[dict[str, Any]], blocks: int) -> None:
             writer.write_table(pyarrow.concat_tables(several))
 
 
-def ours(path: str) -> dict[str, int]:
+def with_map_reduce(path: str) -> dict[str, int]:
     from map_reduce import Csv, JsonLines, Parquet, ServerInterface, reducers
 
     if path.endswith(".parquet"):
@@ -93,8 +94,8 @@ def ours(path: str) -> dict[str, int]:
     else:
         files = Csv(path) if path.endswith(".csv") else JsonLines(path)
     with ServerInterface(quiet=True, progress=False) as server:
-        found: dict[str, int] = server.startup(files, amount, reducers.sum).result()
-    return found
+        totals: dict[str, int] = server.startup(files, amount, reducers.sum).result()
+    return totals
 
 
 def by_hand(path: str) -> dict[str, int]:
@@ -215,7 +216,10 @@ def duckdb_expressions(path: str) -> dict[str, int]:
     return dict(duckdb.sql(query).fetchall())
 
 
-CONTENDERS: dict[str, Callable[[str], dict[str, int]]] = {"by hand": by_hand, "map-reduce": ours}
+CONTENDERS: dict[str, Callable[[str], dict[str, int]]] = {
+    "by hand": by_hand,
+    "map-reduce": with_map_reduce,
+}
 PEERS: dict[str, tuple[str, Callable[[str], dict[str, int]]]] = {
     "Dask bag": ("dask", dask_bag),
     "Dask *": ("dask", dask_expressions),
@@ -247,21 +251,21 @@ def compare(path: Path, rounds: int, env: dict[str, str], peers: dict[str, str])
     records = measure.compete(entrants, rounds, env)
     rows: list[tuple[str, ...]] = []
     yardstick = (0.0, 0.0)
-    failed = [f"{name}: {one.failure}" for name, one in records.items() if one.failure]
+    failed = [f"{name}: {result.failure}" for name, result in records.items() if result.failure]
     for name, record in records.items():
         if record.failure:
             continue
         costs = [json.loads(line) for line in Path(f"{path}.{name}").read_text().splitlines()]
-        found = record.median_s, statistics.median(seconds for seconds, _ in costs)
-        yardstick = yardstick if any(yardstick) else found
-        ratios = [f"{mine / other:.2f}" for mine, other in zip(found, yardstick, strict=True)]
-        times = [f"{seconds:.1f}" for seconds in found]
+        medians = record.median_s, statistics.median(seconds for seconds, _ in costs)
+        yardstick = yardstick if any(yardstick) else medians
+        ratios = [f"{value / other:.2f}" for value, other in zip(medians, yardstick, strict=True)]
+        times = [f"{seconds:.1f}" for seconds in medians]
         rows.append((name, times[0], ratios[0], times[1], ratios[1], f"{max(costs)[1]:.0f} MB"))
     head = (path.name, "seconds", "ratio", "processor s", "ratio", "largest")
     measure.print_table(head, rows)
     if len({record.digest for record in records.values() if not record.failure}) > 1:
         failed.append("their sums differ")
-    print(*(f"Failed: {what}" for what in failed), sep="\n")
+    print(*(f"Failed: {failure}" for failure in failed), sep="\n")
     return not failed
 
 
@@ -279,8 +283,10 @@ def main() -> None:
         write_table(Path(arguments.write[0]), int(arguments.write[1]))
         return
     if arguments.available:
-        there = [name for name, (module, _) in PEERS.items() if importlib.util.find_spec(module)]
-        print(json.dumps(there))
+        installed = [
+            name for name, (module, _) in PEERS.items() if importlib.util.find_spec(module)
+        ]
+        print(json.dumps(installed))
         return
     if arguments.contender:
         name, table = arguments.contender
@@ -291,9 +297,14 @@ def main() -> None:
         return
     print(f"A column of {arguments.megabytes} MB, {arguments.rounds} rounds")
     print(measure.describe_machine())
-    there = json.loads(measure.run([arguments.peers_python, __file__, "--available"], os.environ))
-    peers = dict.fromkeys(there, arguments.peers_python)
-    with measure.surroundings() as env, tempfile.TemporaryDirectory(dir=env["TMPDIR"]) as folder:
+    installed = json.loads(
+        measure.run([arguments.peers_python, __file__, "--available"], os.environ)
+    )
+    peers = dict.fromkeys(installed, arguments.peers_python)
+    with (
+        measure.isolated_environment() as env,
+        tempfile.TemporaryDirectory(dir=env["TMPDIR"]) as folder,
+    ):
         agree = True
         for format in arguments.formats:
             path = Path(folder, f"table.{format}")

@@ -89,29 +89,29 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=5)
     parser.add_argument("--nodes", type=int, default=3, help="0: in the script itself")
     parser.add_argument("--slots", type=int, default=1, help="of each node of the ring")
-    asked = parser.parse_args()
+    options = parser.parse_args()
     file_splits.SPLITS_PER_SLOT = SPLITS_PER_SLOT
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        for number in range(asked.tasks):
+        for number in range(options.tasks):
             (folder / f"{number:06}.txt").write_text(f"a line {number % 7}\n")
         nodes: list[psutil.Process] = []
         address = None
-        if asked.nodes:
-            ring = stack.enter_context(LocalCluster(asked.nodes, slots=asked.slots))
+        if options.nodes:
+            ring = stack.enter_context(LocalCluster(options.nodes, slots=options.slots))
             nodes = [psutil.Process(node.process.pid) for node in ring.nodes]
             address = str(ring.nodes[0].address)
         else:
-            os.environ["MR_SLOTS"] = str(asked.slots)
+            os.environ["MR_SLOTS"] = str(options.slots)
         server = stack.enter_context(ServerInterface(address, quiet=True, progress=False))
         jobs = []
-        for _ in range(asked.jobs + 1):
+        for _ in range(options.jobs + 1):
             before = spent(nodes)
             answer = server.startup(f"{folder}/*.txt", words, total).result()
             jobs.append(figures(before, spent(nodes)))
-            assert answer["line"] == asked.tasks
+            assert answer["line"] == options.tasks
         each = {
-            title: statistics.median(job[title] for job in jobs[1:]) / asked.tasks
+            title: statistics.median(job[title] for job in jobs[1:]) / options.tasks
             for title in jobs[0]
         }
         waited = each.pop("waits")

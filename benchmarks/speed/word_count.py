@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from lib import local_ring, measure
-from lib.measure import Contender, Record
+from lib.measure import Contender, Timings
 
 TRUTH = "collections.Counter, one process"
 YARDSTICK = "multiprocessing by hand"
@@ -35,12 +35,12 @@ PEERS = {
 
 
 def contenders(text: Path, peers_python: str, env: Mapping[str, str]) -> list[Contender]:
-    def program(python: str, file: str, how: str) -> tuple[str, ...]:
-        return (python, str(measure.CONTENDERS / file), how, str(text))
+    def program(python: str, file: str, mode: str) -> tuple[str, ...]:
+        return (python, str(measure.CONTENDERS / file), mode, str(text))
 
     listing = [peers_python, str(measure.CONTENDERS / "with_peers.py"), "available"]
-    there = json.loads(measure.run(listing, env, timeout_s=60))
-    missing = [PEERS[name] for name in PEERS if name not in there]
+    installed = json.loads(measure.run(listing, env, timeout_s=60))
+    missing = [PEERS[name] for name in PEERS if name not in installed]
     if missing:
         print(f"Left out, as not installed here: {', '.join(missing)}.")
     return [
@@ -51,13 +51,16 @@ def contenders(text: Path, peers_python: str, env: Mapping[str, str]) -> list[Co
         Contender(
             OURS["client"],
             program(sys.executable, "with_map_reduce.py", "client"),
-            local_ring.of_processes,
+            local_ring.running_ring,
         ),
-        *(Contender(PEERS[name], program(peers_python, "with_peers.py", name)) for name in there),
+        *(
+            Contender(PEERS[name], program(peers_python, "with_peers.py", name))
+            for name in installed
+        ),
     ]
 
 
-def show(records: Mapping[str, Record], text: Path) -> bool:
+def show(records: Mapping[str, Timings], text: Path) -> bool:
     """Print the table; return whether all answers are equal, and no own contender failed."""
     megabytes = text.stat().st_size / 1e6
     truth, yardstick = records[TRUTH], records[YARDSTICK]
@@ -88,7 +91,7 @@ def main() -> None:
     parser.add_argument("--peers-python", default=sys.executable, metavar="PATH")
     arguments = parser.parse_args()
     text: Path = arguments.text.resolve()
-    with measure.surroundings() as env:
+    with measure.isolated_environment() as env:
         size_mb = text.stat().st_size / 1e6
         print(f"\nWord count of {size_mb:.1f} MB, {arguments.rounds} rounds")
         print(measure.describe_machine())

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 from simulation import command
 from simulation.blocks import losses
-from simulation.blocks.mutants import FAITHFUL, MUTANTS
+from simulation.blocks.mutants import MUTANTS, UNMUTATED
 from simulation.blocks.plan import BlockPlan, draw_plan
-from simulation.blocks.run import carry_out
+from simulation.blocks.run import run_plan
 from simulation.command import Case
 
 COMMAND = "python -m simulation.blocks"
@@ -18,8 +18,8 @@ COMMAND = "python -m simulation.blocks"
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 1 if a seed failed."""
-    about = "Run rings with blocks in virtual time under faults. One seed decides all."
-    parser = command.parser(COMMAND, about, MUTANTS)
+    description = "Run rings with blocks in virtual time under faults. One seed decides all."
+    parser = command.parser(COMMAND, description, MUTANTS)
     parser.add_argument(
         "--losses",
         action="store_true",
@@ -29,16 +29,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if flags.losses:
         print("\n".join(losses.table(flags.seeds)))
         return 0
-    return command.obey(flags, _case, MUTANTS)
+    return command.run_command(flags, _case, MUTANTS)
 
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[BlockPlan]:
-    mutant = MUTANTS[flags.mutant] if flags.mutant else FAITHFUL
+    mutant = MUTANTS[flags.mutant] if flags.mutant else UNMUTATED
     taken_out = f" --mutant {flags.mutant}" if flags.mutant else ""
     return Case(
         f"{COMMAND} --seed {seed}{taken_out}",
         draw_plan(seed),
-        lambda plan: carry_out(plan, mutant=mutant, readable=flags.trace),
+        lambda plan: run_plan(plan, mutant=mutant, readable=flags.trace),
     )
 
 

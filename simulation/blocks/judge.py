@@ -56,7 +56,7 @@ class JudgedDisks(Protocol):
 
 
 @dataclass
-class Story:
+class BlockHistory:
     """The history of one block.
 
     Attributes:
@@ -82,7 +82,7 @@ class BlockJudge:
 
     def __init__(self, world: JudgedDisks) -> None:
         self._world = world
-        self.stories: dict[str, Story] = {}
+        self.histories: dict[str, BlockHistory] = {}
         self._ended_jobs: dict[str, bool] = {}
         self._ended_us: dict[int, int] = {}  # when a node's last process ended
         self._discarding: tuple[int, str] | None = None
@@ -90,30 +90,30 @@ class BlockJudge:
         self.lost = 0
         self.came_back = 0
 
-    def require(self, holds: bool, text: str) -> None:
+    def require(self, condition: bool, text: str) -> None:
         """Raise Violation with the text and the time if the condition is false."""
         self.checks += 1
-        if not holds:
+        if not condition:
             raise Violation(f"at {self._world.now_s():.6f} s: {text}")
 
-    def story(self, ref: BlockRef, content: bytes) -> Story:
-        return self.stories.setdefault(ref.name, Story(ref, content))
+    def history(self, ref: BlockRef, content: bytes) -> BlockHistory:
+        return self.histories.setdefault(ref.name, BlockHistory(ref, content))
 
     def acknowledged(self, name: str, stored: Stored) -> None:
         """A user was told that the block is stored."""
-        story = self.stories[name]
-        story.acknowledged = True
-        story.floor = story.losses + len(story.sound)
-        there = len(story.sound) + story.taken
+        history = self.histories[name]
+        history.acknowledged = True
+        history.floor = history.losses + len(history.sound)
+        copies = len(history.sound) + history.taken
         self.require(
-            self.over(name) or there >= majority(len(stored.group)),
-            f"D2: {name} was acknowledged, and {there} of {len(stored.group)} have it",
+            self.over(name) or copies >= majority(len(stored.group)),
+            f"D2: {name} was acknowledged, and {copies} of {len(stored.group)} have it",
         )
-        self._check_left(story)
+        self._check_left(history)
 
     def read(self, name: str, data: bytes) -> None:
         """A user received these bytes for the block."""
-        content = self.stories[name].content
+        content = self.histories[name].content
         self.require(data == content, f"D1: reading {name} gave {data!r}, not {content!r}")
 
     def job_ends(self, job_id: str, blocks: bool) -> None:
@@ -126,63 +126,63 @@ class BlockJudge:
 
     def changed(self, number: int, name: str) -> None:
         """A copy was added to a node's disk, or removed."""
-        story = self.stories[name]
+        history = self.histories[name]
         file = self._world.disks[number].files.get(name)
         if file is None:
-            story.sound.discard(number)
+            history.sound.discard(number)
             if self._discarding == (number, name):
-                story.floor = min(story.floor, story.losses + len(story.sound))
+                history.floor = min(history.floor, history.losses + len(history.sound))
             else:
-                story.gone.append((self._world.now_us, number))
+                history.gone.append((self._world.now_us, number))
             self._discarding = None
-            self._check_left(story)
+            self._check_left(history)
             return
         self.require(file.sound, f"D4: n{number} keeps other bytes than those of {name}")
-        story.sound.add(number)
+        history.sound.add(number)
         full = min(self._world.replicas, len(self._world.nodes()))
-        if len(story.sound) >= full:
-            story.losses = 0
-            story.floor = len(story.sound)
+        if len(history.sound) >= full:
+            history.losses = 0
+            history.floor = len(history.sound)
 
-    def spoils(self, number: int, name: str) -> None:
+    def damaged(self, number: int, name: str) -> None:
         """A fault has damaged a copy."""
-        story = self.stories[name]
-        if number in story.sound:
-            story.sound.discard(number)
-            story.losses += 1
-            story.taken += 1
-            self._check_left(story)
+        history = self.histories[name]
+        if number in history.sound:
+            history.sound.discard(number)
+            history.losses += 1
+            history.taken += 1
+            self._check_left(history)
 
     def loses(self, number: int, *, in_order: bool) -> None:
         """A fault takes all data of a node, or the node leaves with it."""
         for name in self._world.disks[number].files:
-            story = self.stories[name]
-            if number not in story.sound:
+            history = self.histories[name]
+            if number not in history.sound:
                 continue
-            left = len(story.sound) - 1
-            story.taken += 1
+            left = len(history.sound) - 1
+            history.taken += 1
             if not in_order:
-                story.losses += 1
+                history.losses += 1
             elif left:  # fewer nodes, fewer copies
-                story.floor = min(story.floor, story.losses + left)
+                history.floor = min(history.floor, history.losses + left)
             else:
                 others = [other for other in self._world.disks if name in other.files]
                 self.require(
-                    len(others) > 1 or not self._is_owed(story),
+                    len(others) > 1 or not self._must_survive(history),
                     f"D5: n{number} left in order and took the last copy of {name}",
                 )
-                story.losses = story.floor
+                history.losses = history.floor
 
     def may_lose(self, number: int, name: str | None = None) -> bool:
         """Whether the guarantees allow a node to lose a block, or all that it has."""
-        held = self._world.disks[number].files if name is None else [name]
-        stories = [self.stories[one] for one in held]
+        block_names = self._world.disks[number].files if name is None else [name]
+        histories = [self.histories[block_name] for block_name in block_names]
         return all(
-            story.losses + 1 < max(story.floor, 1)
-            or not story.acknowledged
-            or self.over(story.ref.name)
-            for story in stories
-            if number in story.sound
+            history.losses + 1 < max(history.floor, 1)
+            or not history.acknowledged
+            or self.over(history.ref.name)
+            for history in histories
+            if number in history.sound
         )
 
     def ended(self, number: int) -> None:
@@ -195,7 +195,7 @@ class BlockJudge:
         if self.over(name):
             return
         world = self._world
-        others = {node for gone_us, node in self.stories[name].gone if gone_us >= since_us}
+        others = {node for gone_us, node in self.histories[name].gone if gone_us >= since_us}
         for other, disk in enumerate(world.disks):
             if name in disk.files and (
                 world.node(other) is not None or self._ended_us.get(other, -1) >= since_us
@@ -207,15 +207,19 @@ class BlockJudge:
             f"D3: n{number} deletes {name}, and only {len(others)} others have it",
         )
 
-    def _is_owed(self, story: Story) -> bool:
-        return story.acknowledged and not self.over(story.ref.name) and story.losses < story.floor
+    def _must_survive(self, history: BlockHistory) -> bool:
+        return (
+            history.acknowledged
+            and not self.over(history.ref.name)
+            and history.losses < history.floor
+        )
 
-    def _check_left(self, story: Story) -> None:
-        if not story.sound and self._is_owed(story):
+    def _check_left(self, history: BlockHistory) -> None:
+        if not history.sound and self._must_survive(history):
             self.require(
                 False,
-                f"D2: nobody has {story.ref.name} any more, after {story.losses} losses "
-                f"of {story.floor} that may take it",
+                f"D2: nobody has {history.ref.name} any more, after {history.losses} losses "
+                f"of {history.floor} that may take it",
             )
 
     def flaws(self) -> list[str]:
@@ -224,7 +228,7 @@ class BlockJudge:
         wrong: list[str] = []
         self.came_back = 0
         self.lost = 0
-        for name, story in self.stories.items():
+        for name, history in self.histories.items():
             place = identifier_of(name)
             by_distance = sorted(nodes, key=lambda p: distance(place, p.ring.me.identifier))
             group = by_distance[: self._world.replicas]
@@ -235,23 +239,23 @@ class BlockJudge:
                 else:
                     self.came_back += bool(holders)
             elif holders and {p.number for p in holders} != {p.number for p in group}:
-                have, should = _named(holders), _named(group)
+                have, should = _host_names(holders), _host_names(group)
                 wrong.append(f"{name} is on {have}, not on {should}")
             elif any(not p.disk.files[name].sound for p in holders):
                 wrong.append(f"a copy of {name} is damaged")
             elif not holders:
-                self.lost += story.acknowledged
+                self.lost += history.acknowledged
         return wrong
 
-    def readable(self) -> list[Story]:
+    def readable(self) -> list[BlockHistory]:
         """The acknowledged blocks that must exist after quiet."""
         return [
-            story
-            for name, story in self.stories.items()
-            if story.acknowledged and story.sound and not self.over(name)
+            history
+            for name, history in self.histories.items()
+            if history.acknowledged and history.sound and not self.over(name)
         ]
 
 
-def _named(processes: Sequence[JudgedHolder]) -> str:
+def _host_names(processes: Sequence[JudgedHolder]) -> str:
     members: list[Member] = [process.ring.me for process in processes]
     return " ".join(sorted(member.address.host for member in members))

@@ -11,7 +11,7 @@ from map_reduce.messages.identifiers import Address, distance, identifier_of
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.blocks.plan import BlockKind, BlockPlan
-from simulation.blocks.run import block, carry_out
+from simulation.blocks.run import draw_block, run_plan
 from simulation.ring.plan import Kind
 from simulation.verdict import Verdict
 
@@ -24,7 +24,7 @@ REPAIR_S = 30
 
 def group_of(seed: int, number: int) -> list[int]:
     """The replica group of the block with this number, the owner first."""
-    place = identifier_of(block(seed, number, own=False)[0].name)
+    place = identifier_of(draw_block(seed, number, own=False)[0].name)
     nodes = range(NODES)
     return sorted(nodes, key=lambda n: distance(place, Address(f"n{n}", 1).identifier))[:REPLICAS]
 
@@ -54,8 +54,8 @@ def plan_deaths(
             acts.append(Act(at_us, BlockKind.LOSE, (group[place],)))
         at_us += apart_s * SECOND_US
     acts.sort(key=lambda act: act.at_us)
-    lasting = frozenset(range(NODES)) if data_folders else frozenset[int]()
-    return BlockPlan(seed, NODES, REPLICAS, lasting, True, tuple(acts), at_us + SECOND_US)
+    persistent = frozenset(range(NODES)) if data_folders else frozenset[int]()
+    return BlockPlan(seed, NODES, REPLICAS, persistent, True, tuple(acts), at_us + SECOND_US)
 
 
 def blocks_lost(outcome: Verdict) -> int:
@@ -74,7 +74,7 @@ def table(seeds: int) -> list[str]:
         cells = []
         for keepers in (5, 3):
             plans = [plan_deaths(s, list(range(deaths)), keepers=keepers) for s in range(seeds)]
-            lost = [blocks_lost(carry_out(plan)) for plan in plans]
+            lost = [blocks_lost(run_plan(plan)) for plan in plans]
             cells.append(f"{sum(map(bool, lost))} of {seeds}")
         lines.append(f"| {deaths} | {cells[0]} | {cells[1]} |")
     return lines

@@ -86,7 +86,7 @@ class KeepsStrays(BlockKeeper):
         return MovePlan()
 
 
-class OnlyGives(BlockKeeper):
+class NeverFetches(BlockKeeper):
     """An owner does not fetch the blocks that it lacks."""
 
     def _plan_arc(
@@ -127,7 +127,7 @@ class MarksNothing(BlockKeeper):
         return reply
 
 
-class Forgets(BlockKeeper):
+class ForgetsDeletions(BlockKeeper):
     """Deletions are not remembered."""
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:
@@ -150,7 +150,7 @@ class LeavesAtOnce(BlockKeeper):
         return ()
 
 
-class TakesToTheEnd(BlockKeeper):
+class AcceptsAfterHandOver(BlockKeeper):
     """A member that has handed over its blocks accepts more."""
 
     def admit(self, ref: BlockRef) -> No | None:
@@ -172,7 +172,7 @@ class BlockMutant:
     keeps_first: bool = True
 
 
-FAITHFUL = BlockMutant()
+UNMUTATED = BlockMutant()
 
 MUTANTS = {
     "acknowledge-one-copy": BlockMutant(store=store_once),
@@ -181,12 +181,12 @@ MUTANTS = {
     "keep-unchecked": BlockMutant(checks=False),
     "never-repair": BlockMutant(NeverRepairs),
     "keep-strays": BlockMutant(KeepsStrays),
-    "never-fetch": BlockMutant(OnlyGives),
+    "never-fetch": BlockMutant(NeverFetches),
     "delete-early": BlockMutant(DeletesEarly),
     "mark-nothing": BlockMutant(MarksNothing),
-    "forget-deletions": BlockMutant(Forgets),
+    "forget-deletions": BlockMutant(ForgetsDeletions),
     "never-check-disks": BlockMutant(NeverChecks),
     "leave-without-hand-over": BlockMutant(LeavesAtOnce),
-    "take-after-hand-over": BlockMutant(TakesToTheEnd),
+    "take-after-hand-over": BlockMutant(AcceptsAfterHandOver),
 }
 """The names for the command line."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from map_reduce.testing.simulator.plan import Act, ActPlan
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.ring.plan import SEEDS, Kind, Settings
+from simulation.ring.plan import SEED_ADDRESSES, Kind, Settings
 
 FAULTS_S = 30
 JOBS = 4
@@ -37,7 +37,7 @@ class BlockPlan(ActPlan):
     Attributes:
         nodes: the most nodes at a time.
         replicas: copies of a block.
-        lasting: nodes with a data folder. The others lose everything when they end.
+        persistent: nodes with a data folder. The others lose everything when they end.
         heedless: faults can take more copies of a block than the guarantees cover.
         acts: in the order of time.
         quiet_from_us: the end of the outside events.
@@ -46,7 +46,7 @@ class BlockPlan(ActPlan):
     seed: int
     nodes: int
     replicas: int
-    lasting: frozenset[int]
+    persistent: frozenset[int]
     heedless: bool
     acts: tuple[Act, ...]
     quiet_from_us: int
@@ -77,19 +77,19 @@ def draw_plan(seed: int) -> BlockPlan:
     nodes = draws.within(2, 8)
     replicas = draws.one_of((5, 5, 3))
     share = draws.one_of((0.0, 0.5, 1.0))
-    lasting = frozenset(node for node in range(nodes) if draws.chance(share))
+    persistent = frozenset(node for node in range(nodes) if draws.chance(share))
     heedless = draws.chance(0.2)
     faults = draws.within(2, 14)
     acts = _draw_joins(Draws(seed, "joins"), nodes)
     acts += _draw_work(Draws(seed, "workload"), nodes)
     acts += _draw_faults(Draws(seed, "faults"), nodes, faults)
-    if len(lasting) == nodes and draws.chance(0.5):
+    if len(persistent) == nodes and draws.chance(0.5):
         at_us = draws.within(10 * SECOND_US, FAULTS_S * SECOND_US)
         dark_us = draws.within(SECOND_US // 10, 5 * SECOND_US)
         acts.append(Act(at_us, BlockKind.BLACKOUT, (draws.below(nodes),), dark_us))
     acts.sort(key=lambda act: act.at_us)
     quiet_us = max([FAULTS_S * SECOND_US, *(act.at_us + act.duration_us for act in acts)])
-    return BlockPlan(seed, nodes, replicas, lasting, heedless, tuple(acts), quiet_us)
+    return BlockPlan(seed, nodes, replicas, persistent, heedless, tuple(acts), quiet_us)
 
 
 def _draw_joins(draws: Draws, nodes: int) -> list[Act]:
@@ -131,7 +131,7 @@ def _draw_faults(draws: Draws, nodes: int, faults: int) -> list[Act]:
         at_us = draws.within(3 * SECOND_US, FAULTS_S * SECOND_US)
         kind = draws.one_of(MENU)
         node = draws.below(nodes)
-        lasting_us = draws.heavy_tailed(SECOND_US // 5, 20 * SECOND_US)
+        duration_us = draws.heavy_tailed(SECOND_US // 5, 20 * SECOND_US)
         if kind in (Kind.CRASH, Kind.LEAVE, BlockKind.LOSE):
             acts.append(Act(at_us, kind, (node,), 0))
             if draws.chance(0.7):
@@ -141,20 +141,20 @@ def _draw_faults(draws: Draws, nodes: int, faults: int) -> list[Act]:
                 acts.append(Act(back_us, Kind.JOIN, (node, *others)))
         elif kind == Kind.DEAFEN:
             acts.append(
-                Act(at_us, kind, (node, (node + 1 + draws.below(nodes - 1)) % nodes), lasting_us)
+                Act(at_us, kind, (node, (node + 1 + draws.below(nodes - 1)) % nodes), duration_us)
             )
         elif kind == Kind.SPLIT:
             part = tuple(n for n in range(nodes) if draws.chance(0.5))
-            acts.append(Act(at_us, kind, part, lasting_us))
+            acts.append(Act(at_us, kind, part, duration_us))
         elif kind == Kind.STORM:
-            acts.append(Act(at_us, kind, (), lasting_us))
+            acts.append(Act(at_us, kind, (), duration_us))
         elif kind in (BlockKind.ROT, BlockKind.TEAR):
             acts.append(Act(at_us, kind, (node, draws.below(1000)), 0))
         else:
-            acts.append(Act(at_us, kind, (node,), lasting_us))
+            acts.append(Act(at_us, kind, (node,), duration_us))
     return acts
 
 
 def _seeds(draws: Draws, nodes: int, *always: int) -> tuple[int, ...]:
-    drawn = [draws.below(nodes) for _ in range(SEEDS)]
+    drawn = [draws.below(nodes) for _ in range(SEED_ADDRESSES)]
     return tuple(dict.fromkeys([*drawn, *always]))

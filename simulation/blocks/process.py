@@ -26,7 +26,7 @@ from map_reduce.transport import Ask, translated
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.mutants import BlockMutant
-from simulation.blocks.user import asked
+from simulation.blocks.user import await_reply
 from simulation.ring.process import MemberProcess
 from simulation.ring.world import RingWorld
 
@@ -94,11 +94,13 @@ class BlockProcess(MemberProcess):
         self.leaving = False
         self._stepping_since_us = 0
         self._in_order = False
-        world.begin(self, self._look_after())
+        world.begin(self, self._run_repair())
 
-    def _make_keeper(self, *given: Any, **others: Any) -> BlockKeeper:
+    def _make_keeper(self, *arguments: Any, **keywords: Any) -> BlockKeeper:
         kind = self.world.mutant.keeper
-        self.keeper = kind(*given, **others, round_s=ROUND_S, piece_bytes=self.world.piece_bytes)
+        self.keeper = kind(
+            *arguments, **keywords, round_s=ROUND_S, piece_bytes=self.world.piece_bytes
+        )
         return self.keeper
 
     def handle(
@@ -133,7 +135,7 @@ class BlockProcess(MemberProcess):
         blocks = self.disk.ends.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_only_for_running(name))
 
-    def _look_after(self) -> VirtualProcess[None]:
+    def _run_repair(self) -> VirtualProcess[None]:
         """Run step after step of repair; at the end hand over the blocks."""
         world, name = self.world, self.ring.me.address.host
         while not self.leaving:
@@ -148,10 +150,10 @@ class BlockProcess(MemberProcess):
         self._in_order = self.keeper.leaving and not problems  # a lone node hands over nothing
         super().leave()
 
-    def _grant(self, wish: Ask | UseDisk | Wait) -> VirtualProcess[Any]:
-        match wish:
+    def _grant(self, effect: Ask | UseDisk | Wait) -> VirtualProcess[Any]:
+        match effect:
             case Ask():
-                return (yield from asked(wish))
+                return (yield from await_reply(effect))
             case UseDisk(call):
                 return (yield from self.on_disk(call))
             case Wait(seconds):

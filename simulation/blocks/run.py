@@ -14,10 +14,10 @@ from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Draws, Host, in_silence
 from map_reduce.transport import Ask, Procedure, translated
 from simulation.blocks.disk import StoredBlock
-from simulation.blocks.mutants import FAITHFUL, BlockMutant
+from simulation.blocks.mutants import UNMUTATED, BlockMutant
 from simulation.blocks.plan import BLOCK_BYTES_MAX, JOBS, BlockKind, BlockPlan
 from simulation.blocks.process import BlockProcess
-from simulation.blocks.user import User, reading, storing
+from simulation.blocks.user import BlockUser, read_from_ring, store_on_ring
 from simulation.blocks.world import BlockWorld
 from simulation.ring.plan import Kind
 from simulation.ring.run import perform_act
@@ -39,8 +39,8 @@ RING_KINDS = (
 """Kinds of acts that do not affect disks."""
 
 
-def carry_out(
-    plan: BlockPlan, *, mutant: BlockMutant = FAITHFUL, readable: bool = False
+def run_plan(
+    plan: BlockPlan, *, mutant: BlockMutant = UNMUTATED, readable: bool = False
 ) -> Verdict:
     """Run the plan, and return the judge's verdict."""
     with in_silence():
@@ -78,8 +78,10 @@ class BlockRun:
     def _perform(self, act: Act) -> None:
         world = self.world
         if act.kind in RING_KINDS:
-            if act.kind == Kind.JOIN and world.now_us < world.dark_until_us:
-                world.at(world.dark_until_us - world.now_us + 1, None, lambda: self._perform(act))
+            if act.kind == Kind.JOIN and world.now_us < world.blackout_until_us:
+                world.at(
+                    world.blackout_until_us - world.now_us + 1, None, lambda: self._perform(act)
+                )
                 return
             perform_act(world, act)
             return
@@ -96,9 +98,9 @@ class BlockRun:
                 if process is not None and process.ring.joined:
                     process.leave()
             case BlockKind.BLACKOUT:
-                self._go_dark(node, act.duration_us)
+                self._black_out(node, act.duration_us)
             case BlockKind.SLOW | BlockKind.FULL:
-                self._trouble(node, act.kind, act.duration_us)
+                self._impair_disk(node, act.kind, act.duration_us)
             case BlockKind.ROT | BlockKind.TEAR:
                 self._damage(node, act.kind, act.nodes[1])
             case BlockKind.END:
@@ -110,7 +112,7 @@ class BlockRun:
 
     def _crash(self, node: int, *, disk_lost: bool) -> None:
         world = self.world
-        loses = disk_lost or node not in world.lasting
+        loses = disk_lost or node not in world.persistent
         if world.node(node) is None and not disk_lost:
             return
         if loses and not self._plan.heedless and not world.blocks.may_lose(node):
@@ -118,24 +120,24 @@ class BlockRun:
             return
         world.end(node, disk_lost=disk_lost)
 
-    def _go_dark(self, first: int, duration_us: int) -> None:
+    def _black_out(self, first: int, duration_us: int) -> None:
         """All nodes lose power, and the operator starts them again as a new ring."""
         world = self.world
         for process in world.nodes():
             world.end(process.number)
-        world.dark_until_us = world.now_us + duration_us
-        everybody = [number for number in range(self._plan.nodes) if number != first]
+        world.blackout_until_us = world.now_us + duration_us
+        joiners = [number for number in range(self._plan.nodes) if number != first]
         seeds = tuple(range(self._plan.nodes))
-        world.at(duration_us, None, lambda: self._begin_anew(first))
-        for number in everybody:
+        world.at(duration_us, None, lambda: self._create_ring(first))
+        for number in joiners:
             join = Act(0, Kind.JOIN, (number, *seeds))
             world.at(duration_us + 1, None, lambda join=join: self._perform(join))
 
-    def _begin_anew(self, first: int) -> None:
+    def _create_ring(self, first: int) -> None:
         if self.world.node(first) is None:
             perform_act(self.world, Act(0, Kind.CREATE, (first,)))
 
-    def _trouble(self, node: int, kind: str, duration_us: int) -> None:
+    def _impair_disk(self, node: int, kind: str, duration_us: int) -> None:
         disk = self.world.disks[node]
         slow = kind == BlockKind.SLOW
 
@@ -148,30 +150,30 @@ class BlockRun:
         change(1)
         self.world.at(duration_us, None, lambda: change(-1))
 
-    def _damage(self, node: int, kind: str, which: int) -> None:
+    def _damage(self, node: int, kind: str, choice: int) -> None:
         world, disk = self.world, self.world.disks[node]
-        held = sorted(name for name, file in disk.files.items() if file.data)
-        if not held:
+        stored_names = sorted(name for name, file in disk.files.items() if file.data)
+        if not stored_names:
             return
-        name = held[which % len(held)]
+        name = stored_names[choice % len(stored_names)]
         if not self._plan.heedless and not world.blocks.may_lose(node, name):
             self._count("faults spared")
             return
         ref, data = disk.files[name]
-        at = which % len(data)
-        other = data[:at] if kind == BlockKind.TEAR else _flipped(data, at)
-        disk.files[name] = StoredBlock(ref, other)
+        at = choice % len(data)
+        damaged = data[:at] if kind == BlockKind.TEAR else _flipped(data, at)
+        disk.files[name] = StoredBlock(ref, damaged)
         world.tell(f"    n{node}: {name} is damaged")
-        world.blocks.spoils(node, name)
+        world.blocks.damaged(node, name)
 
-    def _count(self, what: str) -> None:
-        self.outcome.work[what] += 1
+    def _count(self, event: str) -> None:
+        self.outcome.work[event] += 1
 
     def _entries(self, node: int) -> list[Address]:
         addresses = self.world.addresses
         return [addresses[(node + step) % len(addresses)] for step in range(min(3, len(addresses)))]
 
-    def _asker(self, node: int, own: bool) -> Host | None:
+    def _requester(self, node: int, own: bool) -> Host | None:
         if not own:
             return Host(self.world)
         process = self.world.node(node)
@@ -187,11 +189,11 @@ class BlockRun:
 
     def _put(self, node: int, number: int, *, own: bool) -> None:
         world = self.world
-        asker = self._asker(node, own)
+        asker = self._requester(node, own)
         if asker is None:
             return
-        ref, content = block(self._plan.seed, number, own)
-        world.blocks.story(ref, content)
+        ref, content = draw_block(self._plan.seed, number, own)
+        world.blocks.history(ref, content)
         self._refs[number] = ref
 
         def stored(answer: Stored | None, error: ClusterError | None) -> None:
@@ -201,17 +203,17 @@ class BlockRun:
                 world.blocks.acknowledged(ref.name, answer)
 
         line = self._line(asker, node, ref)
-        user = User(content, asker if isinstance(asker, BlockProcess) else None)
-        asker.run(translated(storing(world, line, ref, asker.sender), user.grant), stored)
+        user = BlockUser(content, asker if isinstance(asker, BlockProcess) else None)
+        asker.run(translated(store_on_ring(world, line, ref, asker.sender), user.grant), stored)
 
     def _read(self, node: int, number: int, *, own: bool, failed: list[str] | None = None) -> None:
         world = self.world
-        asker = self._asker(node, own)
+        asker = self._requester(node, own)
         ref = self._refs.get(number)
         if asker is None or ref is None:
             return
         line = self._line(asker, node, ref)
-        user = User(b"", asker if isinstance(asker, BlockProcess) else None)
+        user = BlockUser(b"", asker if isinstance(asker, BlockProcess) else None)
 
         def got(_: None, error: ClusterError | None) -> None:
             self._count("reads failed" if error else "reads done")
@@ -221,7 +223,7 @@ class BlockRun:
             elif failed is not None:
                 failed.append(str(error))
 
-        asker.run(translated(reading(world, line, ref, asker.sender), user.grant), got)
+        asker.run(translated(read_from_ring(world, line, ref, asker.sender), user.grant), got)
 
     def _end_job(self, node: int, job_id: str, blocks: bool) -> None:
         self.world.blocks.job_ends(job_id, blocks)
@@ -229,8 +231,8 @@ class BlockRun:
         def told(count: int | None, error: ClusterError | None) -> None:
             self.world.tell(f"end of {job_id}: {count} told, {error}")
 
-        telling = _tell_end(self._entries(node), job_id, blocks)
-        Host(self.world).run(translated(telling, User().grant), told)
+        telling = _announce_end(self._entries(node), job_id, blocks)
+        Host(self.world).run(translated(telling, BlockUser().grant), told)
 
     def _after_quiet(self) -> None:
         """After the last event, restart all nodes with a disk, and check the end state."""
@@ -244,7 +246,7 @@ class BlockRun:
                 break
             if waited_s == REFUSES_S and self._refuses():
                 self._count("rings started anew")
-                self._go_dark(min(world.lasting, default=0), 1)
+                self._black_out(min(world.persistent, default=0), 1)
             self._start_all()
             world.run_until(world.now_us + SECOND_US)
         else:
@@ -260,7 +262,7 @@ class BlockRun:
         for process in self.world.nodes():
             process.seeds = tuple(self.world.addresses)
         for number in range(self._plan.nodes):
-            if number in self.world.lasting and self.world.node(number) is None:
+            if number in self.world.persistent and self.world.node(number) is None:
                 self._perform(Act(0, Kind.JOIN, (number, *seeds)))
 
     def _read_all(self) -> None:
@@ -268,7 +270,7 @@ class BlockRun:
         world = self.world
         numbers = [process.number for process in world.nodes() if process.ring.joined]
         failed: list[str] = []
-        readable = {story.ref for story in world.blocks.readable()}
+        readable = {history.ref for history in world.blocks.readable()}
         for place, number in enumerate(n for n, ref in self._refs.items() if ref in readable):
             node, own = numbers[place % len(numbers)], place % 2 == 1
             self._read(node, number, own=own, failed=failed)
@@ -276,7 +278,7 @@ class BlockRun:
         world.blocks.require(not failed, f"after quiet: {'; '.join(failed)}")
 
 
-def block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
+def draw_block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
     """The block with this number: an input of its job, or a result."""
     draws = Draws(seed, f"block {number}")
     content = bytes(draws.below(256) for _ in range(draws.within(0, BLOCK_BYTES_MAX)))
@@ -291,13 +293,13 @@ def _flipped(data: bytes, at: int) -> bytes:
     return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
-def _tell_end(entries: Sequence[Address], job_id: str, blocks: bool) -> BlockProcedure[int]:
-    told = 0
+def _announce_end(entries: Sequence[Address], job_id: str, blocks: bool) -> BlockProcedure[int]:
+    notified = 0
     members: Any = yield from survey(entries)
     for member in members:
         try:
             yield from request(Ask(member, EndJob(job_id, blocks)), Done)
         except ClusterError:
             continue
-        told += 1
-    return told
+        notified += 1
+    return notified

@@ -47,7 +47,7 @@ class NodeWithStore(Protocol):
     def on_disk(self, call: Callable[[], T]) -> VirtualProcess[T]: ...
 
 
-def storing(
+def store_on_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[Stored]:
     """Store a block on the line of its name. ``me``: the node that stores it."""
@@ -58,16 +58,16 @@ def storing(
     return stored
 
 
-def reading(
+def read_from_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[None]:
-    """Read a block; arguments as in :func:`storing`."""
+    """Read a block; arguments as in :func:`store_on_ring`."""
     if me is None or not (yield from read_own(ref, me)):
         members = yield from line
         yield from world.mutant.read(ref, members, piece_bytes=world.piece_bytes)
 
 
-def asked(ask: Ask) -> VirtualProcess[Message]:
+def await_reply(ask: Ask) -> VirtualProcess[Message]:
     """Return the reply to a request. Requests with pieces of blocks have more time."""
     if not isinstance(ask.message, BULK):
         reply: Message = yield ask
@@ -78,7 +78,7 @@ def asked(ask: Ask) -> VirtualProcess[Message]:
     return replies[0]
 
 
-class User:
+class BlockUser:
     """The client or worker, with the bytes of the block.
 
     Args:
@@ -93,7 +93,7 @@ class User:
         """Carry out a request of a procedure of ``blocks/transfer.py``."""
         match effect:
             case Ask():
-                return (yield from asked(effect))
+                return (yield from await_reply(effect))
             case Load(_, offset, length_bytes):
                 return self.data[offset : offset + length_bytes]
             case Keep(_, offset, data):

@@ -18,7 +18,7 @@ from simulation.blocks.judge import BlockJudge
 from simulation.blocks.mutants import BlockMutant
 from simulation.blocks.plan import BlockPlan
 from simulation.blocks.process import BlockProcess, DiskWorld
-from simulation.blocks.user import User, storing
+from simulation.blocks.user import BlockUser, store_on_ring
 
 
 class BlockWorld(DiskWorld):
@@ -29,11 +29,11 @@ class BlockWorld(DiskWorld):
         super().__init__(plan.settings(), addresses, readable=readable)
         self.mutant = mutant
         self.replicas = plan.replicas
-        self.lasting = plan.lasting
+        self.persistent = plan.persistent
         self.blocks = BlockJudge(self)
         self.disk_draws = Draws(plan.seed, "disks")
         self.disks = [Disk(partial(self._changed, number)) for number in range(plan.nodes)]
-        self.dark_until_us = 0
+        self.blackout_until_us = 0
         self.pace = RepairPace(
             settle_s=3.0, interval_s=15.0, bytes_per_s_max=400.0, handover_s_max=5.0
         )
@@ -58,7 +58,7 @@ class BlockWorld(DiskWorld):
         disk = self.disks[number]
         disk.busy_until_us = self.now_us
         self.blocks.ended(number)
-        if disk_lost or number not in self.lasting:
+        if disk_lost or number not in self.persistent:
             self.blocks.loses(number, in_order=in_order)
             disk.wipe()
 
@@ -67,13 +67,13 @@ class BlockWorld(DiskWorld):
     ) -> VirtualProcess[BlockRef]:
         """Store a block, with retries for a while, as a real node does (``blocks/service.py``)."""
         ref = BlockRef(name, len(data), digest_of(data))
-        self.blocks.story(ref, data)
+        self.blocks.history(ref, data)
         give_up_us = self.now_us + int(STORE_S_MAX * SECOND_US)
         while True:
             line = look_up(identifier_of(name))
             try:
-                storing_it = storing(self, line, ref, None)
-                stored = yield from translated(storing_it, User(data).grant)
+                procedure = store_on_ring(self, line, ref, None)
+                stored = yield from translated(procedure, BlockUser(data).grant)
             except Unreachable:
                 if self.now_us >= give_up_us:
                     raise

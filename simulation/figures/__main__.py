@@ -39,8 +39,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     claims = parser.add_subparsers(required=True, metavar="CLAIM")
 
-    def claim(name: str, about: str, measure: Callable[[Flags], Table], *kinds: str) -> None:
-        command = claims.add_parser(name, help=about, description=about)
+    def claim(name: str, description: str, measure: Callable[[Flags], Table], *kinds: str) -> None:
+        command = claims.add_parser(name, help=description, description=description)
         command.set_defaults(measure=measure)
         command.add_argument("--seed", type=int, default=1)
         command.add_argument("--csv", type=Path, help="write the rows there, too")

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.still import address_of, key_of
+from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
 from simulation.ring.plan import Settings

@@ -24,7 +24,7 @@ class Cost:
         return max(0, self.answers - 1)
 
 
-def counted(procedure: Procedure[T], cost: Cost, asker: Address | None = None) -> Procedure[T]:
+def count_cost(procedure: Procedure[T], cost: Cost, asker: Address | None = None) -> Procedure[T]:
     """The same procedure, which also counts its requests to others than ``asker``."""
 
     def counting(ask: Ask) -> Procedure[Message]:

@@ -13,7 +13,7 @@ from math import sqrt
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.lookup import replica_group
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.still import StillRing, address_of, key_of
+from simulation.figures.static_ring import StaticRing, address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
 from simulation.ring.plan import Settings
@@ -48,7 +48,7 @@ def lookups_after(
         answers, failed = 0, 0
         timeouts = []
         for number in range(rings):
-            ring = StillRing(members, successors_max, number)
+            ring = StaticRing(members, successors_max, number)
             ring.kill(share, draws)
             for key in range(lookups // rings):
                 cost, right = ring.look_up(draws.one_of(ring.circle.members), key_of(key))
@@ -76,7 +76,7 @@ def lost_keys(
     for number in replicas:
         for share in shares:
             draws = Draws(seed, f"lost {share}")
-            ring = StillRing(members, max(16, number))
+            ring = StaticRing(members, max(16, number))
             before = ring.circle
             dead = ring.kill(share, draws)
             lost = 0
@@ -148,14 +148,14 @@ def healing(
         while world.judge.after_quiet() and seconds < settings.quiet_s_max:
             seconds += 1
             world.run_until(world.now_us + SECOND_US)
-        found = Lookups()
-        traffic = Traffic(world, draws, found)
+        tally = Lookups()
+        traffic = Traffic(world, draws, tally)
         for key in range(lookups):
             traffic.look_up(key_of(key))
         world.run_until(world.now_us + LOOKUPS_S_MAX * SECOND_US)
         cut_off = sum(process.ring.cut_off for process in world.processes())
         table.add(
             *(members, successors_max, share, seconds, cut_off),
-            *(lookups, lookups - found.right, found.answers / lookups, found.timeouts / lookups),
+            *(lookups, lookups - tally.right, tally.answers / lookups, tally.timeouts / lookups),
         )
     return table

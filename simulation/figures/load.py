@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from map_reduce.messages.identifiers import Member, identifier_of
 from map_reduce.ring.lookup import Placement
-from simulation.figures.still import address_of, key_of
+from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 
 COLUMNS = ("rule", "members", "keys", "p1", "p50", "p99", "max")

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from math import log2
 
 from map_reduce.testing.simulator.world import Draws
-from simulation.figures.still import StillRing, key_of
+from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
 RINGS_OF_MEMBERS = 4096
@@ -59,7 +59,7 @@ def path_lengths(
     wrong = 0
     rings = max(1, RINGS_OF_MEMBERS // members)
     for number in range(rings):
-        ring = StillRing(members, successors_max, ring=number)
+        ring = StaticRing(members, successors_max, ring=number)
         for key in range(max(1, lookups // rings)):
             start = draws.one_of(ring.circle.members)
             cost, right = ring.look_up(start, key_of(key * rings + number))

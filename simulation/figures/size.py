@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable
 
 from map_reduce.testing.simulator.world import SECOND_US
-from simulation.figures.still import address_of
+from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.plan import Settings
 from simulation.ring.world import RingWorld

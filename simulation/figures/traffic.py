@@ -9,7 +9,7 @@ from math import log
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.counting import Cost, counted
+from simulation.figures.counting import Cost, count_cost
 from simulation.ring.process import MemberProcess
 from simulation.ring.world import RingWorld
 
@@ -66,19 +66,19 @@ class Traffic:
         cost = Cost()
         lookups.begun += 1
 
-        def ended(found: tuple[Member, ...] | None, error: ClusterError | None) -> None:
+        def ended(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
             lookups.answers += cost.answers
             lookups.timeouts += cost.timeouts
-            if found is None:
+            if owners is None:
                 lookups.failed += 1
-            elif found[0] == self._world.judge.circle().owner(target):
+            elif owners[0] == self._world.judge.circle().owner(target):
                 lookups.right += 1
                 lookups.clean += not cost.timeouts
                 lookups.at_once += not cost.timeouts and cost.path == 0
             else:
                 lookups.stale += 1
 
-        asker.run(counted(asker.ring.lookup(target), cost), ended)
+        asker.run(count_cost(asker.ring.lookup(target), cost), ended)
 
     def join(self) -> None:
         """Let a new node join through three members."""

@@ -16,7 +16,7 @@ import msgspec
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Member
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.still import address_of
+from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
 from simulation.ring.plan import Settings

@@ -14,7 +14,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.world import Draws
-from simulation.figures.still import StillRing, key_of
+from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
 CODE = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionType)
@@ -25,7 +25,7 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
     """Members asked on the way, share of lookups that asked the owner at once, and KB of memory."""
     table = Table(("members", "view", "lookups", "path", "at once", "wrong", "KB", "fingers"))
     for members in sizes:
-        ring = StillRing(members, 16, view_max=view_max)
+        ring = StaticRing(members, 16, view_max=view_max)
         draws = Draws(seed, f"views {members}")
         path, at_once, wrong = 0, 0, 0
         for key in range(lookups):
@@ -33,15 +33,15 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
             path += cost.path
             at_once += cost.path == 0
             wrong += not right
-        one = next(iter(ring.rings.values()))
+        sample = next(iter(ring.rings.values()))
         table.add(
             *(members, view_max, lookups, path / lookups, at_once / lookups, wrong),
-            *(held_bytes(one) / 1000, len(one.fingers.members())),
+            *(deep_size_bytes(sample) / 1000, len(sample.fingers.members())),
         )
     return table
 
 
-def held_bytes(ring: RingMember) -> int:
+def deep_size_bytes(ring: RingMember) -> int:
     """The size of all objects that can be reached from the member, except code."""
     seen: dict[int, object] = {}
     reached: list[object] = [ring]

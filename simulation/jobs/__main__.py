@@ -19,18 +19,18 @@ COMMAND = "python -m simulation.jobs"
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 1 if a seed failed."""
-    about = "Run jobs in virtual time under faults. One seed decides everything."
-    flags = command.parser(COMMAND, about, MUTANTS).parse_args(arguments)
-    return command.obey(flags, _case, MUTANTS)
+    description = "Run jobs in virtual time under faults. One seed decides everything."
+    flags = command.parser(COMMAND, description, MUTANTS).parse_args(arguments)
+    return command.run_command(flags, _case, MUTANTS)
 
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
     def run(plan: JobPlan) -> Verdict:
         with mutated(flags.mutant):
-            found = carry_out(plan, readable=flags.trace)
-        work = Counter(attempts=found.attempts, takeovers=found.takeovers)
+            outcome = carry_out(plan, readable=flags.trace)
+        work = Counter(attempts=outcome.attempts, takeovers=outcome.takeovers)
         return Verdict(
-            found.violation, found.digest, found.events, work=work, lines=list(found.lines)
+            outcome.violation, outcome.digest, outcome.events, work=work, lines=list(outcome.lines)
         )
 
     mutant = f" --mutant {flags.mutant}" if flags.mutant else ""

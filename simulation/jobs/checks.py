@@ -94,8 +94,10 @@ def _check_tasks(scheduler: JobScheduler) -> None:
         failed = [ending.attempt for ending in task.endings]
         assert len(set(failed)) == len(failed), f"a failure of {name} counts twice"
         committed = task.state is TaskState.COMMITTED
-        made = task.output if isinstance(task, MapTask) else getattr(task, "part", None)
-        assert committed == (task.winner is not None) == (made is not None), f"{name}: no output"
+        task_output = task.output if isinstance(task, MapTask) else getattr(task, "part", None)
+        assert committed == (task.winner is not None) == (task_output is not None), (
+            f"{name}: no output"
+        )
         assert len(task.endings) <= scheduler.attempts_max, f"{name} was tried too often"
         assert task.losses <= scheduler.losses_max or scheduler.ending, f"{name}: livelock"
     maps = [*ledger.map_tasks()]
@@ -211,9 +213,11 @@ class WrittenLedger:
             again = not self.finals and batch.cuts[0] == 0
             assert again or self.cuts in (None, batch.cuts), "the job is cut twice"
             self.cuts = batch.cuts
-        for one, other in pairwise(self.maps[place] for place in sorted(self.maps)):
-            apart = one.task != other.task or (one.last is not None and one.last <= other.first)
-            assert apart, f"the ledger has two outputs for records of split {one.task}"
+        for earlier, later in pairwise(self.maps[place] for place in sorted(self.maps)):
+            apart = earlier.task != later.task or (
+                earlier.last is not None and earlier.last <= later.first
+            )
+            assert apart, f"the ledger has two outputs for records of split {earlier.task}"
         self.ending = batch.ending
 
 
@@ -262,8 +266,8 @@ class SchedulerCheck:
                     assert finished == (self._scheduler.phase is JobPhase.DONE)
                     if finished:
                         ledger = self._scheduler.ledger
-                        given = tuple(task.part for task in ledger.finals[ledger.replaced :])
-                        assert ending.parts == given, "the parts are not those of all tasks"
+                        final_parts = tuple(task.part for task in ledger.finals[ledger.replaced :])
+                        assert ending.parts == final_parts, "the parts are not those of all tasks"
         assert self._over == self._scheduler.phase.ended, "the end was not told"
         self._check_commits()
         self._check_progress(now_s)
@@ -300,7 +304,7 @@ class SchedulerCheck:
         assert backups <= backups_max(scheduler.nodes.slots_total), "too many backups"
 
     def _check_sources(self, work: ReduceWork) -> None:
-        wanted: list[tuple[Member, str, int]] = []
+        expected: list[tuple[Member, str, int]] = []
         for task in self._scheduler.ledger.map_tasks():
             assert task.output is not None, f"reduce begins without map task {task.index}"
             length = task.output.length_bytes(work.first_partition, work.last_partition)
@@ -310,11 +314,11 @@ class SchedulerCheck:
                 assert written == (task.output.node, task.output.name), (
                     f"reduce begins before the ledger has the output of map task {task.index}"
                 )
-                wanted.append((task.output.node, task.output.name, length))
+                expected.append((task.output.node, task.output.name, length))
                 self._reduced.add(task.place)
         assert work.last_partition in (self.ledger.cuts or ()), "a cut that is not in the ledger"
-        given = [(source.node, source.name, source.length_bytes) for source in work.sources]
-        assert given == [(node.address, name, length) for node, name, length in wanted]
+        actual = [(source.node, source.name, source.length_bytes) for source in work.sources]
+        assert actual == [(node.address, name, length) for node, name, length in expected]
 
     def _check_commits(self) -> None:
         for task in self._scheduler.ledger.finals:

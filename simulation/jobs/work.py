@@ -106,14 +106,14 @@ class MadeUpWork:
         return useless if len(useless) < len(work.sources) else ()
 
     def wrong(self, ending: JobEnd) -> str | None:
-        found = [json.loads(part.inline) for part in ending.parts]
-        if any(pieces != sorted(pieces) for pieces in found):
+        contents = [json.loads(part.inline) for part in ending.parts]
+        if any(pieces != sorted(pieces) for pieces in contents):
             return "pieces are not in the order of the input"
-        partitions = [{partition for *_, partition in pieces} for pieces in found if pieces]
+        partitions = [{partition for *_, partition in pieces} for pieces in contents if pieces]
         if any(max(before) >= min(after) for before, after in pairwise(partitions)):
             return "partitions are not in order"
         mapped: dict[tuple[int, int], list[int]] = {}
-        for split, first, last, partition in (piece for part in found for piece in part):
+        for split, first, last, partition in (piece for part in contents for piece in part):
             mapped.setdefault((split, partition), []).extend(range(first, last))
         for split in range(self._splits):
             for partition, size in enumerate(sizes_of(split, self._partitions, range(1))):

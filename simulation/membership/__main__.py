@@ -35,9 +35,9 @@ def _parser() -> argparse.ArgumentParser:
     claims = parser.add_subparsers(required=True, metavar="CLAIM")
 
     def claim(
-        name: str, about: str, measure: Callable[[Flags], Table], members: int
+        name: str, description: str, measure: Callable[[Flags], Table], members: int
     ) -> argparse.ArgumentParser:
-        command = claims.add_parser(name, help=about, description=about)
+        command = claims.add_parser(name, help=description, description=description)
         command.set_defaults(measure=measure)
         command.add_argument("--members", type=int, default=members)
         command.add_argument("--seed", type=int, default=1)

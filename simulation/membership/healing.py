@@ -8,7 +8,7 @@ from statistics import median
 
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.still import address_of
+from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.plan import Kind, Settings
 from simulation.ring.run import perform_act
@@ -46,7 +46,7 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
         before = {process.ring.me: process.rounds for process in world.processes()}
         called = len({verdict.member for verdict in world.judge.false_deaths})
         took_s, rounds = [], []
-        for holds in (world.judge.has_right_neighbours, world.judge.is_content):
+        for holds in (world.judge.has_right_neighbours, world.judge.is_ideal):
             _until(world, holds)
             took_s.append(world.now_us / SECOND_US - WARM_UP_S - stopped_s)
             rounds.append(median(p.rounds - before[p.ring.me] for p in world.processes()))
@@ -141,7 +141,7 @@ def _some(members: int, share: float, seed: int) -> list[int]:
 
 
 def _until_ideal(world: RingWorld) -> float:
-    return _until(world, world.judge.is_content)
+    return _until(world, world.judge.is_ideal)
 
 
 def _until(world: RingWorld, holds: Callable[[], bool]) -> float:

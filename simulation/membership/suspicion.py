@@ -18,7 +18,7 @@ from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.still import address_of
+from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.judge import FalseDeath
 from simulation.ring.plan import Kind, Settings

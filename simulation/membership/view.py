@@ -12,8 +12,8 @@ from itertools import count
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.figures.counting import Cost, counted
-from simulation.figures.still import address_of, key_of
+from simulation.figures.counting import Cost, count_cost
+from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
 from simulation.ring.plan import Settings
@@ -35,13 +35,13 @@ class LookupTraffic(Traffic):
             return
         cost = Cost()
 
-        def ended(found: tuple[Member, ...] | None, error: ClusterError | None) -> None:
-            if found is not None and cost.answers == 1 and not cost.timeouts:
+        def ended(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
+            if owners is not None and cost.answers == 1 and not cost.timeouts:
                 self.one_hop += 1
             else:
                 self.more_hops += 1
 
-        asker.run(counted(asker.ring.lookup(target), cost, asker.ring.me.address), ended)
+        asker.run(count_cost(asker.ring.lookup(target), cost, asker.ring.me.address), ended)
 
     def leave(self) -> None:
         self._any().leave()

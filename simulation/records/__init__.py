@@ -9,6 +9,6 @@ The simulator runs the acceptors and proposers of ``records`` unchanged. Read it
     explore.py          every order in which a few proposers and replicas can act
     mutants.py          the protocol without one of its rules, to prove that the judge finds errors
 
-``map_reduce/testing/chaos.py`` checks histories. ``python -m simulation.records
---help`` shows how to run seeds.
+``map_reduce/testing/linearizability.py`` checks histories.
+``python -m simulation.records --help`` shows how to run seeds.
 """

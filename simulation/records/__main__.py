@@ -10,9 +10,9 @@ from map_reduce.records.paxos import Proposer
 from simulation import command
 from simulation.command import Case
 from simulation.records.explore import SCENARIOS, Explorer
-from simulation.records.mutants import FAITHFUL, MUTANTS
+from simulation.records.mutants import MUTANTS, UNMUTATED
 from simulation.records.plan import RecordPlan, draw_plan
-from simulation.records.run import carry_out
+from simulation.records.run import run_plan
 
 COMMAND = "python -m simulation.records"
 
@@ -27,12 +27,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     flags = _parser().parse_args(arguments)
     if flags.explore:
         return _explore(flags)
-    return command.obey(flags, _case, MUTANTS, COLUMNS)
+    return command.run_command(flags, _case, MUTANTS, COLUMNS)
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Run records in virtual time under faults. One seed decides everything."
-    parser = command.parser(COMMAND, about, MUTANTS)
+    description = "Run records in virtual time under faults. One seed decides everything."
+    parser = command.parser(COMMAND, description, MUTANTS)
     parser.add_argument(
         "--history-only",
         dest="strict",
@@ -61,14 +61,14 @@ def _explore(flags: argparse.Namespace) -> int:
 
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[RecordPlan]:
-    mutant = MUTANTS[flags.mutant] if flags.mutant else FAITHFUL
+    mutant = MUTANTS[flags.mutant] if flags.mutant else UNMUTATED
     again = f"{COMMAND} --seed {seed}"
     again += f" --mutant {flags.mutant}" if flags.mutant else ""
     again += "" if flags.strict else " --history-only"
     return Case(
         again,
         draw_plan(seed),
-        lambda plan: carry_out(plan, mutant=mutant, strict=flags.strict, readable=flags.trace),
+        lambda plan: run_plan(plan, mutant=mutant, strict=flags.strict, readable=flags.trace),
     )
 
 

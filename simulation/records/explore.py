@@ -187,7 +187,7 @@ class Explorer:
             for place, request in requests.items():
                 if place not in answered:
                     new, reply = self._deliver(state, place, request)
-                    got = tuple(sorted([*replies, (place, reply)], key=lambda one: one[0]))
+                    got = tuple(sorted([*replies, (place, reply)], key=lambda item: item[0]))
                     yield new._replace(replies=_with(new.replies, number, got))
             yield self._go_on(state, number, requests)
         for place, request in state.late:
@@ -267,7 +267,7 @@ class Explorer:
             if states.setdefault(ballot, state) != state:
                 return f"at {ballot}, both {states[ballot]} and {state} were accepted"
         before: RecordState | None = None
-        for ballot, state in sorted(states.items(), key=lambda one: one[0]):
+        for ballot, state in sorted(states.items(), key=lambda item: item[0]):
             voters = [self._replicas[place] for voted, place, _ in votes if voted == ballot]
             if not is_quorum(voters, state.configs):
                 continue

@@ -1,6 +1,6 @@
 """Check the invariants of records whenever a replica replies.
 
-    Q1  the history of a record is linearizable (chaos.py, after the run)
+    Q1  the history of a record is linearizable (linearizability.py, after the run)
     Q2  one ballot has one state; a committed state builds on all that were committed before it
     Q3  each epoch has one committed configuration; a state of an epoch is accepted only after the
         previous epoch is committed, and follows from it: C, (C, C'), C'
@@ -60,16 +60,16 @@ class RecordJudge:
         self._committed: set[Ballot] = {NO_BALLOT}
         self._configs: dict[int, tuple[Config, ...]] = {}
         self._masters: dict[int, Member | None] = {0: None}
-        self._said: dict[Replica, tuple[Ballot, Ballot]] = {}
+        self._promises: dict[Replica, tuple[Ballot, Ballot]] = {}
         self.writers: dict[int, Ballot] = {}  # of each committed version
         self.latest = (NO_BALLOT, record.at_birth)
         self.checks = 0
 
-    def heard(self, replica: Replica, held: Held) -> None:
+    def received(self, replica: Replica, held: Held) -> None:
         """Check Q4 with what a replica knows before it handles a message."""
         if not self._strict:
             return
-        promised, accepted = self._said.get(replica, (NO_BALLOT, NO_BALLOT))
+        promised, accepted = self._promises.get(replica, (NO_BALLOT, NO_BALLOT))
         if held.buried_s:
             return
         if held.promised < promised or held.accepted < accepted:
@@ -80,30 +80,30 @@ class RecordJudge:
         if self._strict and not self.latest[1].deleted:
             raise Violation(f"Q7: {replica} buries a record that is not deleted")
 
-    def said(self, replica: Replica, request: Message, reply: Message) -> None:
+    def replied(self, replica: Replica, request: Message, reply: Message) -> None:
         """Note a reply that a replica sends."""
         self.checks += 1
         if isinstance(reply, RecordHeld) and isinstance(request, PrepareRecord):
-            self._vouch(replica, request.ballot, reply.accepted)
+            self._note_promise(replica, request.ballot, reply.accepted)
         elif isinstance(reply, RecordAccepted) and isinstance(request, AcceptRecord):
-            self._vouch(replica, request.ballot, request.ballot)
+            self._note_promise(replica, request.ballot, request.ballot)
             self._accepted(replica, request.ballot, request.state)
 
-    def recoverable(self, held: Iterable[Held], alive: set[Replica]) -> bool:
+    def recoverable(self, copies: Iterable[Held], alive: set[Replica]) -> bool:
         """Whether every state that a proposer can find has a majority of live replicas."""
         ballot, state = self.latest
-        later = [one.state for one in held if one.state and one.accepted >= ballot]
-        configs = [config for one in [state, *later] for config in one.configs]
+        later = [copy.state for copy in copies if copy.state and copy.accepted >= ballot]
+        configs = [config for copy in [state, *later] for config in copy.configs]
         return is_quorum(alive, configs)
 
-    def members(self, held: Iterable[Held]) -> Config:
+    def members(self, copies: Iterable[Held]) -> Config:
         """All replicas that a proposer may have to ask."""
-        states = [self.latest[1], *(one.state for one in held if one.state)]
+        states = [self.latest[1], *(copy.state for copy in copies if copy.state)]
         return members_of([config for state in states for config in state.configs])
 
-    def _vouch(self, replica: Replica, promised: Ballot, accepted: Ballot) -> None:
-        before = self._said.get(replica, (NO_BALLOT, NO_BALLOT))
-        self._said[replica] = (max(before[0], promised), max(before[1], accepted))
+    def _note_promise(self, replica: Replica, promised: Ballot, accepted: Ballot) -> None:
+        before = self._promises.get(replica, (NO_BALLOT, NO_BALLOT))
+        self._promises[replica] = (max(before[0], promised), max(before[1], accepted))
 
     def _accepted(self, replica: Replica, ballot: Ballot, state: RecordState) -> None:
         known = self._states.setdefault(ballot, state)
@@ -140,7 +140,7 @@ class RecordJudge:
 
     def _check_order(self, ballot: Ballot, state: RecordState) -> None:
         """Check Q2 and Q5 for a state that was just committed."""
-        earlier, later = sorted([self.latest, (ballot, state)], key=lambda one: one[0])
+        earlier, later = sorted([self.latest, (ballot, state)], key=lambda commit: commit[0])
         if not builds_on(later[1], earlier[1]):
             raise Violation(f"Q2: {later} was committed after {earlier} and does not build on it")
         if self._leases:

@@ -79,7 +79,7 @@ class BlindRetry(Proposer):
     """A change is repeated without a search for the first one."""
 
     def _found_own(
-        self, record: Record, mine: dict[Ballot, RecordState], read: RecordState
+        self, record: Record, own_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
         return None
 
@@ -124,7 +124,7 @@ class RecordMutant:
     drifts: bool = False
 
 
-FAITHFUL = RecordMutant()
+UNMUTATED = RecordMutant()
 
 MUTANTS = {
     "no-identity-write": RecordMutant(MerelySeen),

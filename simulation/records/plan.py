@@ -36,7 +36,7 @@ class RecordAct(Act):
 @dataclass(frozen=True)
 class RecordPlan(ActPlan):
     """``members``: number of the first members. ``leases``: the record has masters. ``care``:
-    number of members that the nodes maintain; 0: they do nothing. ``stumble``: probability that a
+    number of members that the nodes maintain; 0: they do nothing. ``crash_chance``: probability that a
     process dies while it sends the requests of a second phase, so that only one is sent."""
 
     seed: int
@@ -44,7 +44,7 @@ class RecordPlan(ActPlan):
     members: int
     leases: bool
     care: int
-    stumble: float
+    crash_chance: float
     acts: tuple[RecordAct, ...]
 
 
@@ -59,7 +59,7 @@ def draw_plan(seed: int) -> RecordPlan:
     leases, turmoil = seed % 4 == 3, seed % 4 == 1
     nodes = draws.within(2, 5) if turmoil else draws.within(3, 7)
     sizes = (1, 1, 2) if turmoil else (1, 2, 3, 3, 3, 5)
-    stumble = draws.one_of((0.1, 0.3) if turmoil else (0.0, 0.0, 0.05, 0.2))
+    crash_chance = draws.one_of((0.1, 0.3) if turmoil else (0.0, 0.0, 0.05, 0.2))
     lookups = 0.6 if turmoil else 0.3
     acts = _draw_operations(Draws(seed, "workload"), nodes, leases, lookups)
     changes = draws.within(15, 30) if turmoil else draws.within(0, draws.one_of((4, 14)))
@@ -70,7 +70,7 @@ def draw_plan(seed: int) -> RecordPlan:
         acts += _draw_end(Draws(seed, "end"), nodes)
     acts.sort(key=lambda act: act.at_us)
     members = min(nodes, draws.one_of(sizes))
-    return RecordPlan(seed, nodes, members, leases, care, stumble, tuple(acts))
+    return RecordPlan(seed, nodes, members, leases, care, crash_chance, tuple(acts))
 
 
 def _draw_operations(draws: Draws, nodes: int, leases: bool, lookups: float) -> list[RecordAct]:

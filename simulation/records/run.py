@@ -14,15 +14,15 @@ from map_reduce.records.lease import Lease, fenced, taken_over
 from map_reduce.records.paxos import Record, RecordProcedure, Settled
 from map_reduce.testing.linearizability import NEVER, Operation, explain
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, in_silence
-from simulation.network import befall
-from simulation.records.mutants import FAITHFUL, RecordMutant
+from simulation.network import inject_fault
+from simulation.records.mutants import UNMUTATED, RecordMutant
 from simulation.records.plan import SPAN_US, RecordAct, RecordPlan
-from simulation.records.world import RecordWorld, ReplicaLife
+from simulation.records.world import RecordWorld, ReplicaProcess
 from simulation.verdict import Verdict, Violation
 
 DRIFT_LAG_US_MAX = SECOND_US // 2
-LOOK_US = 40_000
-CARE_US = 2 * SPAN_US
+REPAIR_INTERVAL_US = 40_000
+REPAIR_UNTIL_US = 2 * SPAN_US
 """Each node looks after the record at this interval, and until this time."""
 
 QUIET_US_MAX = 1000 * SECOND_US
@@ -32,10 +32,10 @@ STEP = 1000
 """Written values are multiples of this, so they differ even after additions."""
 
 
-def carry_out(
+def run_plan(
     plan: RecordPlan,
     *,
-    mutant: RecordMutant = FAITHFUL,
+    mutant: RecordMutant = UNMUTATED,
     strict: bool = True,
     readable: bool = False,
 ) -> Verdict:
@@ -71,7 +71,7 @@ class RecordRun:
             world.at(act.at_us, None, self._perform, act)
         if self._plan.care:
             for number in range(self._plan.nodes):
-                world.at(LOOK_US, None, self._look_after, number)
+                world.at(REPAIR_INTERVAL_US, None, self._run_repair, number)
         try:
             world.run()
             self._after_quiet()
@@ -92,47 +92,47 @@ class RecordRun:
         world = self._world
         world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
         world.trace.tell(world.now_us, f"*** {str(act).split(': ', 1)[1]}")
-        if befall(world, act):
+        if inject_fault(world, act):
             return
         node = act.nodes[0]
         match act.kind:
             case "start":
-                world.start(node, self._rumour(node))
+                world.start(node, self._known_members(node))
             case "crash":
                 world.end(node, disk_lost=False)
             case "lose":
                 world.end(node, disk_lost=bool(act.number) or self._can_spare(node))
             case _:
-                life = world.life(node)
-                if life is not None:
-                    self._of_life(life, act)
+                process = world.process(node)
+                if process is not None:
+                    self._perform_on_process(process, act)
 
-    def _of_life(self, life: ReplicaLife, act: RecordAct) -> None:
+    def _perform_on_process(self, process: ReplicaProcess, act: RecordAct) -> None:
         world = self._world
         if act.kind in ("slow", "fill"):
-            life.disk_full |= act.kind == "fill"
-            life.slow_until_us = world.now_us + act.duration_us
+            process.disk_full |= act.kind == "fill"
+            process.slow_until_us = world.now_us + act.duration_us
             return
-        if life.paused_until_us > world.now_us:
-            self._world.tell(f"n{life.number} is paused")
+        if process.paused_until_us > world.now_us:
+            self._world.tell(f"n{process.number} is paused")
             return
         if act.first:
-            life.proposer.forget(world.record)
-            life.proposer.hint(world.record, tuple(map(world.replica_of, act.first)))
+            process.proposer.forget(world.record)
+            process.proposer.hint(world.record, tuple(map(world.replica_of, act.first)))
         if act.kind == "change":
-            self._change_members(life, act)
+            self._change_members(process, act)
         elif act.kind == "bury":
-            self._bury(life)
+            self._bury(process)
         elif act.kind == "delete":
-            self._call(life, act, (), life.proposer.delete(world.record))
+            self._call(process, act, (), process.proposer.delete(world.record))
         elif self._plan.leases:
-            self._use_lease(life, act)
+            self._use_lease(process, act)
         else:
-            self._use_register(life, act)
+            self._use_register(process, act)
 
-    def _rumour(self, node: int) -> tuple[Any, ...]:
+    def _known_members(self, node: int) -> tuple[Any, ...]:
         """The next live node's knowledge of the members."""
-        others = sorted(self._world.lives(), key=lambda life: life.number < node)
+        others = sorted(self._world.processes(), key=lambda process: process.number < node)
         return others[0].proposer.known(self._world.record).members if others else ()
 
     def _can_spare(self, node: int) -> bool:
@@ -140,9 +140,9 @@ class RecordRun:
         remaining = self._world.replicas() - {self._world.replica_of(node)}
         return self._world.judge.recoverable(self._world.held(), remaining)
 
-    def _change_members(self, life: ReplicaLife, act: RecordAct) -> None:
+    def _change_members(self, process: ReplicaProcess, act: RecordAct) -> None:
         world = self._world
-        numbers = [number for number in act.nodes[1:] if world.life(number) is not None]
+        numbers = [number for number in act.nodes[1:] if world.process(number) is not None]
         members = tuple(world.replica_of(number) for number in numbers[: act.number])
         if world.mutant.drifts:
             world.drift(members, DRIFT_LAG_US_MAX)
@@ -150,66 +150,75 @@ class RecordRun:
 
         def ended(state: RecordState | None, error: ClusterError | None) -> None:
             self._count("changes of members", error)
-            self._world.tell(f"n{life.number} changed members: {state or error}")
+            self._world.tell(f"n{process.number} changed members: {state or error}")
 
-        life.run(life.driver.settle(life.proposer.reconfigure(world.record, members)), ended)
+        process.run(
+            process.driver.settle(process.proposer.reconfigure(world.record, members)), ended
+        )
 
-    def _look_after(self, number: int) -> None:
+    def _run_repair(self, number: int) -> None:
         """Run one round of a node's care for the record (``records/repair.py``)."""
-        world, life = self._world, self._world.life(number)
-        if world.now_us < CARE_US and not self._quiet:
-            world.at(LOOK_US, None, self._look_after, number)
-        if life is None or life.care is None or life.caring or life.paused_until_us > world.now_us:
+        world, process = self._world, self._world.process(number)
+        if world.now_us < REPAIR_UNTIL_US and not self._quiet:
+            world.at(REPAIR_INTERVAL_US, None, self._run_repair, number)
+        if (
+            process is None
+            or process.care is None
+            or process.repairing
+            or process.paused_until_us > world.now_us
+        ):
             return
-        life.caring = True
-        life.run(life.driver.carry_out(life.care.steps()), partial(self._cared, life))
+        process.repairing = True
+        process.run(
+            process.driver.carry_out(process.care.steps()), partial(self._repair_ended, process)
+        )
 
-    def _cared(self, life: ReplicaLife, _: None, error: ClusterError | None) -> None:
+    def _repair_ended(self, process: ReplicaProcess, _: None, error: ClusterError | None) -> None:
         assert error is None, error
-        life.caring = False
+        process.repairing = False
 
-    def _bury(self, life: ReplicaLife) -> None:
+    def _bury(self, process: ReplicaProcess) -> None:
         """A node has kept a tombstone long enough."""
         world = self._world
-        held = life.acceptor.held(world.record.name)
+        held = process.acceptor.held(world.record.name)
         if held.state is None or not (held.state.deleted or self._plan.care):
             return
 
         def ended(state: RecordState | None, error: ClusterError | None) -> None:
             self._count("burials", error)
-            if state is not None and state.deleted and life.up:
-                world.judge.buries(life.acceptor.me)
-                life.persist(life.acceptor.bury(held.name, 1))
+            if state is not None and state.deleted and process.up:
+                world.judge.buries(process.acceptor.me)
+                process.persist(process.acceptor.bury(held.name, 1))
                 if world.mutant.forgets:
-                    life.persist(life.acceptor.forget(held.name))
+                    process.persist(process.acceptor.forget(held.name))
 
         if world.mutant.buries_unread:
             ended(held.state, None)
         else:
             record = Record(held.name, held.state.born)
-            life.run(life.driver.settle(life.proposer.read(record)), ended)
+            process.run(process.driver.settle(process.proposer.read(record)), ended)
 
-    def _use_register(self, life: ReplicaLife, act: RecordAct) -> None:
-        proposer, record = life.proposer, self._world.record
+    def _use_register(self, process: ReplicaProcess, act: RecordAct) -> None:
+        proposer, record = process.proposer, self._world.record
         new = STEP * act.number
         if act.kind == "read":
-            self._call(life, act, (), proposer.read(record))
+            self._call(process, act, (), proposer.read(record))
         elif act.kind == "write":
             change = proposer.compare_and_set(record, lambda value: _bytes(new))
-            self._call(life, act, (new,), change)
+            self._call(process, act, (new,), change)
         elif act.kind == "add":
             change = proposer.compare_and_set(record, lambda value: _bytes(_number(value) + 1))
-            self._call(life, act, (1,), change)
+            self._call(process, act, (1,), change)
         else:
-            old = life.seen
+            old = process.seen
             change = proposer.compare_and_set(
                 record, lambda value: _bytes(new) if _number(value) == old else None
             )
-            self._call(life, act, (old, new), change)
+            self._call(process, act, (old, new), change)
 
     def _call(
         self,
-        life: ReplicaLife,
+        process: ReplicaProcess,
         act: RecordAct,
         arguments: tuple[int, ...],
         procedure: RecordProcedure[RecordState] | RecordProcedure[Settled] | RecordProcedure[None],
@@ -222,7 +231,7 @@ class RecordRun:
 
         def ended(answer: RecordState | Settled | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{life.number} {act.kind}{arguments}: {answer or error}")
+            self._world.tell(f"n{process.number} {act.kind}{arguments}: {answer or error}")
             deleted = isinstance(answer, RecordState) and answer.deleted
             if deleted or isinstance(error, Refused) or (act.kind == "delete" and not error):
                 self._deleted = min(self._deleted, self._world.trace.events)
@@ -235,9 +244,9 @@ class RecordRun:
                     del self._unfinished[key]  # certainly not done
                 return
             state = answer.state if isinstance(answer, Settled) else answer
-            life.seen = _number(state.value)
+            process.seen = _number(state.value)
             changed = isinstance(answer, Settled) and answer.changed
-            result: int | bool = life.seen
+            result: int | bool = process.seen
             if act.kind == "cas":
                 result = changed
             place = 2 * state.version + int(not changed)
@@ -245,8 +254,8 @@ class RecordRun:
             now = self._world.trace.events
             self._history.append(Operation(act.kind, arguments, called, now, result, place))
 
-        settling: VirtualProcess[object] = life.driver.settle(procedure)
-        life.run(settling, ended)
+        settling: VirtualProcess[object] = process.driver.settle(procedure)
+        process.run(settling, ended)
 
     def _undecided(self) -> list[Operation]:
         """The operations with unknown outcome, each with its place if it was committed.
@@ -266,36 +275,38 @@ class RecordRun:
         ]
 
     def _count(self, kind: str, error: ClusterError | None) -> None:
-        how = "done" if error is None else "refused" if isinstance(error, Refused) else "no answer"
-        how = "undecided" if isinstance(error, Undecided) else how
-        self.outcome.work[f"{kind} {how}"] += 1
+        ending = (
+            "done" if error is None else "refused" if isinstance(error, Refused) else "no answer"
+        )
+        ending = "undecided" if isinstance(error, Undecided) else ending
+        self.outcome.work[f"{kind} {ending}"] += 1
 
-    def _use_lease(self, life: ReplicaLife, act: RecordAct) -> None:
+    def _use_lease(self, process: ReplicaProcess, act: RecordAct) -> None:
         """Masters change; each relies on the last epoch that it saw, however old."""
-        proposer, record = life.proposer, self._world.record
-        epoch = self._epoch_seen.get(life.number, 0)
+        proposer, record = process.proposer, self._world.record
+        epoch = self._epoch_seen.get(process.number, 0)
         me = proposer.me
 
         def ended(answer: RecordState | Settled | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{life.number} {act.kind}: {answer or error}")
+            self._world.tell(f"n{process.number} {act.kind}: {answer or error}")
             if answer is not None:
                 state = answer.state if isinstance(answer, Settled) else answer
                 if isinstance(answer, Settled) and answer.changed and act.kind == "commit":
                     self._check_fencing(epoch, Lease.decode(state.value))
-                self._epoch_seen[life.number] = Lease.decode(state.value).epoch
+                self._epoch_seen[process.number] = Lease.decode(state.value).epoch
 
         settling: VirtualProcess[Any]
         if act.kind == "read":
-            settling = life.driver.settle(proposer.read(record))
+            settling = process.driver.settle(proposer.read(record))
         elif act.kind == "take over":
             change = taken_over(epoch, me, 0.0)
-            settling = life.driver.settle(proposer.compare_and_set(record, change))
+            settling = process.driver.settle(proposer.compare_and_set(record, change))
         else:
             payload = _bytes(STEP * act.number)
             change = fenced(epoch, lambda old: old[-400:] + b" " + payload)
-            settling = life.driver.settle(proposer.compare_and_set(record, change))
-        life.run(settling, ended)
+            settling = process.driver.settle(proposer.compare_and_set(record, change))
+        process.run(settling, ended)
 
     def _check_fencing(self, epoch: int, lease: Lease) -> None:
         if lease.epoch != epoch:
@@ -304,19 +315,19 @@ class RecordRun:
     def _after_quiet(self) -> None:
         """After all faults: if a majority remains, every node can read again."""
         world = self._world
-        world.stumble, self._quiet = 0.0, True
+        world.crash_chance, self._quiet = 0.0, True
         assert world.now_us < 100 * SPAN_US, "every procedure ends"
         available = world.judge.recoverable(world.held(), world.replicas())
         members = world.judge.members(world.held())
         done = Counter(self.outcome.work)
         for number in range(self._plan.nodes):
             world.start(number)
-            life = world.life(number)
-            assert life is not None
-            life.paused_until_us = 0
-            life.proposer.forget(world.record)
-            life.proposer.hint(world.record, members)
-            self._of_life(life, RecordAct(world.now_us, "read", (number,)))
+            process = world.process(number)
+            assert process is not None
+            process.paused_until_us = 0
+            process.proposer.forget(world.record)
+            process.proposer.hint(world.record, members)
+            self._perform_on_process(process, RecordAct(world.now_us, "read", (number,)))
             world.run()
         read = self.outcome.work["read done"] - done["read done"]
         if self._strict and available and read != self._plan.nodes:
@@ -324,28 +335,28 @@ class RecordRun:
         self.outcome.work["runs left available"] += int(available)
         written = world.judge.latest[1].version > 0
         if self._strict and available and written and self._plan.care and not self._is_over:
-            self._check_care()
+            self._check_repaired()
 
     @property
     def _is_over(self) -> bool:
         return self._deleted < float("inf")
 
-    def _check_care(self) -> None:
+    def _check_repaired(self) -> None:
         """Q8: the nodes restore a full group of replicas that are not lost."""
         world = self._world
         until_us = world.now_us + QUIET_US_MAX
-        while not self._is_cared_for():
+        while not self._is_repaired():
             if world.now_us > until_us:
                 raise Violation(f"Q8: nobody looks after {world.judge.latest[1].configs}")
             for number in range(self._plan.nodes):
-                world.at(SECOND_US, None, self._look_after, number)
+                world.at(SECOND_US, None, self._run_repair, number)
             world.run()
         self.outcome.work["records cared for"] += 1
 
-    def _is_cared_for(self) -> bool:
+    def _is_repaired(self) -> bool:
         *before, last = self._world.judge.latest[1].configs
-        wanted = odd(min(self._plan.care, self._plan.nodes))
-        return not before and len(last) >= wanted and set(last) <= self._world.replicas()
+        group_size = odd(min(self._plan.care, self._plan.nodes))
+        return not before and len(last) >= group_size and set(last) <= self._world.replicas()
 
 
 def _bytes(value: int) -> bytes:

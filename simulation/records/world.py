@@ -42,7 +42,7 @@ from map_reduce.testing.simulator.world import (
 )
 from simulation.network import StormyNetwork
 from simulation.records.judge import RecordJudge
-from simulation.records.mutants import FAITHFUL, RecordMutant
+from simulation.records.mutants import UNMUTATED, RecordMutant
 from simulation.records.plan import RecordPlan
 
 TIMEOUT_S = 0.15
@@ -58,7 +58,7 @@ PAUSE_S_MAX = 0.3
 T = TypeVar("T")
 
 
-class ReplicaLife(Host):
+class ReplicaProcess(Host):
     """A node's process from start to end. The disk outlives it."""
 
     world: RecordWorld
@@ -68,19 +68,19 @@ class ReplicaLife(Host):
         self.disk = world.disks[number]
         self.acceptor = Acceptor(replica, self.disk.values())
         self.proposer = world.mutant.proposer(me)
-        self.driver = StumblingDriver(self)
+        self.driver = CrashingDriver(self)
         self.disk_busy_until_us = 0
         self.slow_until_us = 0
         self.disk_full = False
         self.replica_ended = False  # its disk refused a write
         self.care: RecordCare | None = None
-        self.caring = False
+        self.repairing = False
         self.seen = 0  # the last value that its user saw
 
     def handle(self, message: Message, sender: Member | None) -> Message | VirtualProcess[Message]:
         if isinstance(message, GetReplica):
             return self._refusal() or ReplicaIs(self.acceptor.me)
-        self.world.judge.heard(self.acceptor.me, self.acceptor.held(self.world.record.name))
+        self.world.judge.received(self.acceptor.me, self.acceptor.held(self.world.record.name))
         effects = self.acceptor.handle(message)
         assert effects is not None
         return self._answer(message, effects)
@@ -97,7 +97,7 @@ class ReplicaLife(Host):
             if (busy_us := self.disk_busy_until_us - self.world.now_us) > 0:
                 yield Sleep(busy_us / SECOND_US)
         reply = self._refusal() or last.message
-        self.world.judge.said(self.acceptor.me, request, reply)
+        self.world.judge.replied(self.acceptor.me, request, reply)
         if replies_first:
             self.persist(written)
         return reply
@@ -126,14 +126,14 @@ class ReplicaLife(Host):
             self.disk[held.name] = held
 
 
-class StumblingDriver(VirtualDriver):
+class CrashingDriver(VirtualDriver):
     """Notes the first writer at each ballot. Sometimes the host dies during the second phase, so
     that only one of its requests is sent."""
 
-    def __init__(self, life: ReplicaLife) -> None:
-        world = life.world
-        super().__init__(life, life.proposer, world, world.draws, timeout_s=TIMEOUT_S)
-        self._life = life
+    def __init__(self, process: ReplicaProcess) -> None:
+        world = process.world
+        super().__init__(process, process.proposer, world, world.draws, timeout_s=TIMEOUT_S)
+        self._life = process
 
     def settle(
         self, procedure: RecordProcedure[T], within_s: float = float("inf")
@@ -153,21 +153,21 @@ class StumblingDriver(VirtualDriver):
                 return result
 
     def _sent(self, procedure: RecordProcedure[T], wanted: AskAll) -> AskAll:
-        world, life = self._life.world, self._life
+        world, process = self._life.world, self._life
         messages = list(wanted.messages.items())
         first = messages[0][1]
         if not isinstance(first, AcceptRecord):
             return wanted
         if first.state.writers[-1:] == (first.ballot,):
             world.wrote[first.ballot] = procedure
-        if not world.draws.chance(world.stumble):
+        if not world.draws.chance(world.crash_chance):
             return wanted
-        world.at(0, life, world.end, life.number)
-        world.at(world.draws.heavy_tailed(*DOWN_US), None, world.start, life.number)
+        world.at(0, process, world.end, process.number)
+        world.at(world.draws.heavy_tailed(*DOWN_US), None, world.start, process.number)
         return wanted._replace(messages=dict([world.draws.one_of(messages)]))
 
 
-class CaredMemory:
+class RepairedReplica:
     """A node's replica, as its care for records sees it."""
 
     def __init__(self, acceptor: Acceptor) -> None:
@@ -192,9 +192,9 @@ class _NodeClock(NamedTuple):
         return self.world.now_us * self.rate / SECOND_US
 
 
-def at_once(wish: RecordWish) -> object:
+def refuse_effect(effect: RecordWish) -> object:
     """Fail: here the steps of :class:`RecordCare` are a process, which asks others."""
-    raise AssertionError(f"{wish} takes its time")
+    raise AssertionError(f"{effect} takes its time")
 
 
 class RecordWorld(World):
@@ -204,14 +204,14 @@ class RecordWorld(World):
         self,
         plan: RecordPlan,
         *,
-        mutant: RecordMutant = FAITHFUL,
+        mutant: RecordMutant = UNMUTATED,
         strict: bool = True,
         readable: bool = False,
     ) -> None:
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
         super().__init__(addresses, StormyNetwork(Draws(plan.seed, "network")), readable=readable)
         self.mutant = mutant
-        self.stumble = plan.stumble
+        self.crash_chance = plan.crash_chance
         self.draws = Draws(plan.seed, "delays")
         self._care = plan.care
         clocks = Draws(plan.seed, "clocks")
@@ -240,43 +240,43 @@ class RecordWorld(World):
             return
         self._started += 1
         me = Member(self.addresses[number], self._started)
-        life = ReplicaLife(self, number, me, self._replicas[number])
-        self.place(life)
+        process = ReplicaProcess(self, number, me, self._replicas[number])
+        self.place(process)
         if self._care:
-            self._let_care(life)
+            self._start_repair(process)
         if hint:
-            life.proposer.hint(self.record, hint)
+            process.proposer.hint(self.record, hint)
             if self.mutant.drifts:
-                _look_around(life.proposer, hint)
+                _set_view(process.proposer, hint)
 
-    def _let_care(self, life: ReplicaLife) -> None:
-        life.care = RecordCare(
-            carry_out=at_once,
-            own=CaredMemory(life.acceptor),
+    def _start_repair(self, process: ReplicaProcess) -> None:
+        process.care = RecordCare(
+            carry_out=refuse_effect,
+            own=RepairedReplica(process.acceptor),
             ring=self.members,
-            clock=_NodeClock(self, self._clock_rates[life.number]),
+            clock=_NodeClock(self, self._clock_rates[process.number]),
             members_max=self._care,
             gone_after_s=GONE_AFTER_S,
             pause_s_max=PAUSE_S_MAX,
             dice=random.Random(self.draws.below(1 << 30)),
         )
 
-    def life(self, number: int) -> ReplicaLife | None:
+    def process(self, number: int) -> ReplicaProcess | None:
         """Return the node's process, if it is up."""
-        return cast("ReplicaLife | None", self.host(number))
+        return cast("ReplicaProcess | None", self.host(number))
 
-    def lives(self) -> list[ReplicaLife]:
+    def processes(self) -> list[ReplicaProcess]:
         """Return the processes that are up."""
-        return [cast("ReplicaLife", host) for host in self.hosts()]
+        return [cast("ReplicaProcess", host) for host in self.hosts()]
 
     def members(self) -> list[Member]:
         """The members of the ring, which drops dead ones at once."""
-        return [life.proposer.me for life in self.lives()]
+        return [process.proposer.me for process in self.processes()]
 
     def end(self, number: int, *, disk_lost: bool = False) -> None:
         """Crash a node. Data that was not on disk is lost; with ``disk_lost``, the disk too."""
-        if (life := self.life(number)) is not None:
-            life.up = False
+        if (process := self.process(number)) is not None:
+            process.up = False
             if disk_lost:
                 self.disks[number] = {}
                 if not self.mutant.keeps_identity:
@@ -292,13 +292,13 @@ class RecordWorld(World):
     def held(self) -> list[Held]:
         """The record's state in all replicas that are not lost."""
         disks = [disk.get(self.record.name) for disk in self.disks]
-        memories = [life.acceptor.held(self.record.name) for life in self.lives()]
+        memories = [process.acceptor.held(self.record.name) for process in self.processes()]
         return memories + [held for held in disks if held]
 
     def drift(self, members: Config, lag_us_max: int) -> None:
         """Let each node see, at different times, that ``members`` are at the record's place."""
-        for life in self.lives():
-            self.at(self.draws.within(0, lag_us_max), life, _look_around, life.proposer, members)
+        for process in self.processes():
+            self.at(self.draws.within(0, lag_us_max), process, _set_view, process.proposer, members)
 
     def in_words(self, message: object) -> str:
         return str(message)
@@ -316,5 +316,5 @@ class RecordWorld(World):
         raise Unreachable("there are no blocks here")
 
 
-def _look_around(proposer: Proposer, members: Config) -> None:
+def _set_view(proposer: Proposer, members: Config) -> None:
     proposer.view = members  # type: ignore[attr-defined]

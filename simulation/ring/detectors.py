@@ -9,7 +9,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.ring.view import Detector
 
 
-class Certain(Detector):
+class PerfectDetector(Detector):
     """A failure detector that is never wrong, and ignores evidence from others."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Certain(Detector):
         return [member for member in members if not self.dead(member)]
 
 
-class Oracle(Certain):
+class OracleDetector(PerfectDetector):
     """Knows deaths at once: every member that is not up is dead."""
 
     def __init__(self, is_up: Callable[[Member], bool]) -> None:

@@ -1,10 +1,10 @@
 """Check every interleaving of a small ring with the production procedures.
 
-What the steps are stands in ``small_ring.py``. There is no world here: its queue and its clock
-would make states different from which the same can come. The search is breadth first, so a story
-that it tells of something wrong is as short as any. Checked in every state: R1 to R4 and that a
-principal remains (accurate verdicts), and, on demand, that rounds of stabilize without further
-faults make the ring ideal.
+``small_ring.py`` defines the steps. There is no world here, because its queue and its clock would
+distinguish states that have the same future. The search is breadth first, so the path to a wrong
+state is as short as possible. Checked in every state: R1 to R4 and that a principal remains
+(accurate verdicts), and, on demand, that rounds of stabilize without further faults make the ring
+ideal.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from simulation.ring.small_ring import HEALING_ROUNDS_MAX, Label, Small, SmallRi
 
 
 @dataclass
-class Findings:
+class Exploration:
     """The result of an exploration."""
 
     states: int = 0
@@ -27,12 +27,12 @@ class Findings:
     wrong: list[str] = dataclasses.field(default_factory=list)
 
 
-def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Findings:
+def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Exploration:
     """Search breadth first until all states are seen, one is wrong, or ``states_max`` are seen."""
-    findings = Findings()
+    findings = Exploration()
     start = ring.start()
     numbers: dict[Small, int] = {start: 0}  # in the order of discovery
-    found_from = _Story()
+    parents = _SearchTree()
     heals: set[Small] = set()
     frontier = [start]
     while frontier and len(numbers) < states_max:
@@ -42,15 +42,15 @@ def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Findi
             if healing and not wrong and not ring.heals(state, heals):
                 wrong = [f"does not heal in {HEALING_ROUNDS_MAX} rounds"]
             if wrong:
-                told = [ring.in_words(label) for label in found_from.labels(numbers[state])]
-                findings.wrong = [*wrong, *told]
+                path = [ring.in_words(label) for label in parents.labels(numbers[state])]
+                findings.wrong = [*wrong, *path]
                 break
             number = numbers[state]
             for label, after in ring.steps(state):
                 findings.steps += 1
                 if after not in numbers:
                     numbers[after] = len(numbers)
-                    found_from.add(number, label)
+                    parents.add(number, label)
                     following.append(after)
             if len(numbers) >= states_max:
                 break
@@ -64,7 +64,7 @@ def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Findi
     return findings
 
 
-class _Story:
+class _SearchTree:
     """For each state, the state and step by which it was first found, in 12 bytes."""
 
     def __init__(self) -> None:

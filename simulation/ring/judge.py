@@ -28,7 +28,7 @@ from map_reduce.ring.invariants import (
 )
 from map_reduce.ring.member import Fingers, RingMember
 from simulation.ring.plan import Settings
-from simulation.ring.settled import Circle, fill, has_fingers
+from simulation.ring.settled import Circle, fill_fingers, has_fingers
 from simulation.verdict import Violation
 
 SMALL_MEMBERS = 32
@@ -36,7 +36,7 @@ SMALL_MEMBERS = 32
 after every k changes."""
 
 
-FLAWS_TOLD = 8
+FLAWS_LISTED_MAX = 8
 """Most flaws that are listed for a ring."""
 
 
@@ -69,9 +69,9 @@ class JudgedRing(Protocol):
 
     def is_up(self, member: Member) -> bool: ...
 
-    def stopped_lately(self, member: Member) -> bool: ...
+    def paused_recently(self, member: Member) -> bool: ...
 
-    def views_on_their_way(self) -> Iterator[tuple[Member, Neighbours]]: ...
+    def views_in_flight(self) -> Iterator[tuple[Member, Neighbours]]: ...
 
 
 class FalseDeath(NamedTuple):
@@ -99,7 +99,7 @@ class RingJudge:
         """These members are in the ring without having joined it."""
         if self._world.settings.accurate:
             self._states.update((ring.me, state_of(ring)) for ring in rings)
-            self._raise(self._wrong_with_the_whole())
+            self._raise(self._ring_flaws())
 
     def stepped(self, process: JudgedMember, message: object) -> None:
         """A step of ``process`` has ended, which handled ``message``.
@@ -121,19 +121,19 @@ class RingJudge:
         wrong += unfounded(before or _newcomer(after.member), after, _sources(message, before))
         self._changes += 1
         if self._changes % max(1, len(self._states) // SMALL_MEMBERS) == 0:
-            wrong += self._wrong_with_the_whole()
+            wrong += self._ring_flaws()
         self._raise(wrong)
 
-    def _wrong_with_the_whole(self) -> list[str]:
+    def _ring_flaws(self) -> list[str]:
         self.checks += 1
         now = principals(self._states)
         wrong = broken(self._states) + lost_principals(self._principals, now, self._states)
-        self._principals = principals(self._states, self._lists_on_their_way())
+        self._principals = principals(self._states, self._lists_in_flight())
         if not now:
             wrong.append("R5: no principal is left")
         return wrong
 
-    def view_is(self, process: JudgedMember) -> None:
+    def check_view(self, process: JudgedMember) -> None:
         """At the start of a process's round: check its beliefs about each member, in a small ring.
 
         Raises:
@@ -142,13 +142,13 @@ class RingJudge:
         if len(self._world.addresses) > SMALL_MEMBERS:
             return
         for address in self._world.addresses:
-            told = process.ring.acquaintances.members.sighting(address, 0.0)
-            if told is None:
+            sighting = process.ring.acquaintances.members.sighting(address, 0.0)
+            if sighting is None:
                 process.believed.pop(address, None)
                 continue
-            rank = (told.member.incarnation, told.version, told.gone)
+            rank = (sighting.member.incarnation, sighting.version, sighting.gone)
             if rank < process.believed.get(address, rank):
-                self._raise([f"F2: {process.ring.me} believes again {told}, which was refuted"])
+                self._raise([f"F2: {process.ring.me} believes again {sighting}, which was refuted"])
             process.believed[address] = rank
 
     def judged_dead(self, process: JudgedMember, member: Member) -> None:
@@ -161,7 +161,7 @@ class RingJudge:
         if self.grace_checked and rounds <= GRACE_ROUNDS:
             self._raise([f"F1: {process.ring.me} judges {member} {rounds} rounds after a pause"])
         if self._world.is_up(member):
-            stopped = self._world.stopped_lately(member)
+            stopped = self._world.paused_recently(member)
             self.false_deaths.append(
                 FalseDeath(self._world.now_us, process.ring.me, member, stopped)
             )
@@ -173,16 +173,18 @@ class RingJudge:
             return True
         rest = {member: state for member, state in self._states.items() if member != victim}
         lists = [(state.member, state.successors) for state in rest.values()]
-        lists += self._lists_on_their_way()
-        spared = all(lives_on(owner, chain, rest) for owner, chain in lists if owner != victim)
+        lists += self._lists_in_flight()
+        spared = all(
+            has_live_successor(owner, chain, rest) for owner, chain in lists if owner != victim
+        )
         return bool(rest) and spared and bool(principals(rest))
 
-    def _lists_on_their_way(self) -> list[tuple[Member, tuple[Member, ...]]]:
+    def _lists_in_flight(self) -> list[tuple[Member, tuple[Member, ...]]]:
         """The lists that askers would have after taking over the answers on their way."""
         length_max = self._world.settings.successors_max
         return [
             (asker, (view.member, *view.successors)[:length_max])
-            for asker, view in self._world.views_on_their_way()
+            for asker, view in self._world.views_in_flight()
         ]
 
     def lost(self, process: JudgedMember) -> None:
@@ -195,10 +197,10 @@ class RingJudge:
         processes that are up."""
         processes = list(self._world.processes())
         circle = self.circle()
-        wrong = list(islice(self._untrue(processes, circle), FLAWS_TOLD))
-        return wrong or flaws(self.ring(), self._world.settings.successors_max)[:FLAWS_TOLD]
+        wrong = list(islice(self._false_beliefs(processes, circle), FLAWS_LISTED_MAX))
+        return wrong or flaws(self.ring(), self._world.settings.successors_max)[:FLAWS_LISTED_MAX]
 
-    def _untrue(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
+    def _false_beliefs(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
         """The false beliefs of processes."""
         yield from (f"{p.ring.me} has not joined" for p in processes if not p.ring.joined)
         yield from (f"{p.ring.me} is cut off" for p in processes if p.ring.cut_off)
@@ -207,7 +209,7 @@ class RingJudge:
             for member in (ring.predecessor, *ring.successors):
                 if member and ring.believed_dead(member) and self._world.is_up(member):
                     yield f"{ring.me} believes {member} dead, which lives"
-            yield from _wrong_with_the_view(ring, circle)
+            yield from _view_flaws(ring, circle)
 
     def wrong_fingers(self) -> list[str]:
         """The first members of an ideal ring whose fingers are wrong."""
@@ -218,9 +220,9 @@ class RingJudge:
             if has_fingers(process.ring, self._world.settings.successors_max)
             and not _fingers_are_right(process.ring, circle)
         )
-        return list(islice(wrong, FLAWS_TOLD))
+        return list(islice(wrong, FLAWS_LISTED_MAX))
 
-    def is_content(self) -> bool:
+    def is_ideal(self) -> bool:
         """Whether everything is as it must be after quiet."""
         return not self.after_quiet()
 
@@ -259,25 +261,25 @@ class RingJudge:
             raise Violation(f"at {self._world.now_s():.6f} s: " + "; ".join(wrong))
 
 
-def _wrong_with_the_view(ring: RingMember, circle: Circle) -> list[str]:
+def _view_flaws(ring: RingMember, circle: Circle) -> list[str]:
     """The members that the view misses, and the gone ones that it still has, unless it is full."""
     view = ring.acquaintances.members
     if view.is_full or ring.alone or view.living() == circle.behind(ring.me):
         return []
     named = {ring.me, *view.living()}
-    there = set(circle.members)
-    missed, gone = sorted(there - named), sorted(named - there)
+    alive = set(circle.members)
+    missed, gone = sorted(alive - named), sorted(named - alive)
     wrong = [f"the view of {ring.me} misses {_hosts(missed)}"] if missed else []
     return wrong + ([f"the view of {ring.me} has {_hosts(gone)}"] if gone else [])
 
 
 def _fingers_are_right(ring: RingMember, circle: Circle) -> bool:
     ideal = Fingers(ring.me)
-    fill(ideal, ring.successors[-1], circle)
+    fill_fingers(ideal, ring.successors[-1], circle)
     return sorted(ring.fingers.members()) == sorted(ideal.members())
 
 
-def lives_on(owner: Member, chain: Collection[Member], ring: RingStates) -> bool:
+def has_live_successor(owner: Member, chain: Collection[Member], ring: RingStates) -> bool:
     """Whether the list would name another live member if ``owner`` took it over. A member that is
     alone has the list (owner,), which also counts."""
     if tuple(chain) == (owner,):

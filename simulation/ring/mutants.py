@@ -17,14 +17,14 @@ from map_reduce.ring.view import Detector
 from map_reduce.transport import Procedure
 
 
-class Untruncated(RingMember):
+class UntruncatedLists(RingMember):
     """Lists continue past their owner, like the fixed-length lists of the published protocol."""
 
     def _list_from(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
         return (head, *rest)[: self._successors_max]
 
 
-class BlindAdopter(RingMember):
+class AdoptsUnasked(RingMember):
     """The successor's predecessor is adopted without a request, as first published (2001)."""
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
@@ -33,7 +33,7 @@ class BlindAdopter(RingMember):
         return True
 
 
-class LoyalToTheDead(RingMember):
+class KeepsDeadPredecessor(RingMember):
     """A notifier that is farther away never replaces a dead predecessor."""
 
     def _rectify(self, notifier: Member) -> Message:
@@ -44,7 +44,7 @@ class LoyalToTheDead(RingMember):
         return Done()
 
 
-class Hasty(RingMember):
+class DeadAfterOneFailure(RingMember):
     """One failed request counts as a death."""
 
     def believed_dead(self, member: Member) -> bool:
@@ -62,7 +62,7 @@ class Hasty(RingMember):
         self._failed.discard(member)
 
 
-class Uninjected(RingMember):
+class NoViewCandidates(RingMember):
     """No candidates from the view."""
 
     def _candidate(self) -> Member | None:
@@ -79,7 +79,7 @@ class NeverBusy(RingMember):
         return reply
 
 
-class Unconfirmed(RingMember):
+class UnconfirmedDeaths(RingMember):
     """Deaths need no confirmation, and the reports of others are ignored."""
 
     def _inquire(self) -> Procedure[None]:
@@ -92,39 +92,41 @@ class Unconfirmed(RingMember):
             self.detector = Detector(now_s, dead_after_s=5.0, confirmations=0, others=others)
 
 
-class Graceless(RingMember):
+class NoGraceAfterPause(RingMember):
     """A member judges by the silence during its own pause."""
 
     def __init__(self, me: Member, *, now_s: Callable[[], float], **rest: Any) -> None:
         super().__init__(me, now_s=now_s, **(rest | {"pause_s_max": math.inf}))
 
 
-class Unrefuted(RingMember):
+class NeverRefutes(RingMember):
     """Reports of a death are never refuted."""
 
     def heard_from(self, member: Member) -> None:
         self.detector.heard(member)
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:
-        of_others = [told for told in sightings if told.member.address != self.me.address]
+        of_others = [
+            received for received in sightings if received.member.address != self.me.address
+        ]
         members = self.acquaintances.members
         members.merge(of_others, self._now_s(), lambda member: None, news=news)
 
 
-class Forgetful(RingMember):
+class IgnoresVersions(RingMember):
     """The latest sighting counts, whatever its incarnation and version."""
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:
         view = self.acquaintances.members
-        told = list(sightings)
-        for sighting in told:
+        received = list(sightings)
+        for sighting in received:
             if sighting.gone and sighting.member != self.me:
                 view.forget(sighting.member)
         view._forgotten.clear()
-        super()._merge(told, news=news)
+        super()._merge(received, news=news)
 
 
-class Taciturn(RingMember):
+class NoGossip(RingMember):
     """Members do not gossip."""
 
     def _gossip(self) -> Procedure[None]:

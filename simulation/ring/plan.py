@@ -8,7 +8,7 @@ from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.simulator.plan import Act, ActPlan
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 
-SEEDS = 3
+SEED_ADDRESSES = 3
 """Addresses that a joining node knows."""
 
 
@@ -21,7 +21,7 @@ class Kind:
     LOOKUP = "lookup"  # (first asked, number of the key)
     CRASH = "crash"  # (node,)
     LEAVE = "leave"  # (node,) leaves in order
-    # and those of any world (``world.py``):
+    # and those of any world (``simulation/network.py``):
     PAUSE = "pause"
     DEAFEN = "deafen"
     SPLIT = "split"
@@ -65,7 +65,7 @@ class Settings:
     quiet_s_max: int = 600
 
     @classmethod
-    def of_a_thousand(cls, seed: int) -> Settings:
+    def thousand_members(cls, seed: int) -> Settings:
         """A large ring, most of which exists when the run begins. Of four seeds, two have views
         that hold the whole ring, and two need fingers; one of each two has exact detectors."""
         return cls(
@@ -90,7 +90,7 @@ class Settings:
         )
 
 
-MENU = (
+WEIGHTED_FAULTS = (
     *[Kind.CRASH] * 4,
     *[Kind.LEAVE] * 2,
     *[Kind.PAUSE] * 3,
@@ -110,12 +110,12 @@ def draw_plan(settings: Settings) -> RingPlan:
 def _draw_workload(settings: Settings) -> list[Act]:
     """Node 0 begins, or some nodes exist already. The others join one by one, or all at once."""
     draws = Draws(settings.seed, "workload")
-    there = settings.placed
-    acts = [Act(0, Kind.SETTLE, (there,)) if there else Act(0, Kind.CREATE, (0,))]
+    placed = settings.placed
+    acts = [Act(0, Kind.SETTLE, (placed,)) if placed else Act(0, Kind.CREATE, (0,))]
     rush = draws.chance(0.3)  # all at once
     at_us = SECOND_US // 10
-    for node in range(there or 1, settings.members):
-        started = [draws.below(node) for _ in range(SEEDS)]
+    for node in range(placed or 1, settings.members):
+        started = [draws.below(node) for _ in range(SEED_ADDRESSES)]
         acts.append(Act(at_us, Kind.JOIN, (node, *dict.fromkeys([*started, 0]))))
         if not rush:
             at_us += draws.within(0, 2 * SECOND_US)
@@ -131,23 +131,23 @@ def _draw_faults(settings: Settings) -> list[Act]:
     acts: list[Act] = []
     for _ in range(settings.faults):
         at_us = draws.within(SECOND_US, settings.seconds * SECOND_US)
-        kind = draws.one_of(MENU)
+        kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
-        lasting_us = draws.heavy_tailed(SECOND_US // 5, 30 * SECOND_US)
+        duration_us = draws.heavy_tailed(SECOND_US // 5, 30 * SECOND_US)
         if kind in (Kind.CRASH, Kind.LEAVE):
             acts.append(Act(at_us, kind, (node,)))
             if draws.chance(0.5):
                 back_us = at_us + draws.heavy_tailed(SECOND_US // 10, 40 * SECOND_US)
-                seeds = [draws.below(nodes) for _ in range(SEEDS)]
+                seeds = [draws.below(nodes) for _ in range(SEED_ADDRESSES)]
                 others = tuple(seed for seed in dict.fromkeys([*seeds, 0, 1]) if seed != node)
                 acts.append(Act(back_us, Kind.JOIN, (node, *others)))
         elif kind == Kind.PAUSE:
-            acts.append(Act(at_us, kind, (node,), lasting_us))
+            acts.append(Act(at_us, kind, (node,), duration_us))
         elif kind == Kind.DEAFEN:
-            acts.append(Act(at_us, kind, (node, draws.below(nodes)), lasting_us))
+            acts.append(Act(at_us, kind, (node, draws.below(nodes)), duration_us))
         elif kind == Kind.SPLIT:
             part = tuple(n for n in range(nodes) if draws.chance(0.5))
-            acts.append(Act(at_us, kind, part, lasting_us))
+            acts.append(Act(at_us, kind, part, duration_us))
         else:
-            acts.append(Act(at_us, kind, (), lasting_us))
+            acts.append(Act(at_us, kind, (), duration_us))
     return acts

@@ -14,7 +14,7 @@ from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess, World
-from simulation.ring.detectors import Oracle
+from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import Settings
 
@@ -36,7 +36,7 @@ class MemberWorld(World, ABC):
         """Whether this incarnation is up and has not left."""
 
     @abstractmethod
-    def tell_state(self, process: MemberProcess) -> None:
+    def trace_state(self, process: MemberProcess) -> None:
         """Add a line to the trace if the member's place has changed."""
 
 
@@ -51,7 +51,7 @@ class MemberProcess(Host):
         super().__init__(world, number, me)
         self._draws = Draws(settings.seed, f"node {number}.{incarnation}")
         longest_s = pause_s_max(settings.interval_us / SECOND_US, settings.timeout_us / SECOND_US)
-        detector: Detector | None = Oracle(world.is_up) if settings.accurate else None
+        detector: Detector | None = OracleDetector(world.is_up) if settings.accurate else None
         self.ring = world.kind(
             me,
             now_s=self._clock(number),
@@ -67,7 +67,7 @@ class MemberProcess(Host):
         self.ring.on_death = lambda member: world.judge.judged_dead(self, member)
         self.rounds = 0
         self.believed: dict[Address, tuple[int, int, bool]] = {}  # for the judge
-        self.told = ""  # its place in the last trace line
+        self.traced_state = ""  # its place in the last trace line
         self.seeds: tuple[Address, ...] = ()
 
     def handle(
@@ -92,7 +92,7 @@ class MemberProcess(Host):
         self.stepped(None)
         self.world.resume(self, self._maintain())
 
-    def go_on(self) -> None:
+    def start_rounds(self) -> None:
         """Begin the rounds of a settled member, at a random time."""
         self.stepped(None)
         delay_us = self._draws.below(self.world.settings.interval_us)
@@ -114,9 +114,9 @@ class MemberProcess(Host):
     def pause(self, duration_us: int) -> None:
         super().pause(duration_us)
         if duration_us > self._pause_us_noticed:
-            self.world.at(duration_us, None, self._went_on)
+            self.world.at(duration_us, None, self._note_resumed)
 
-    def _went_on(self) -> None:
+    def _note_resumed(self) -> None:
         self.rounds_at_pause = self.rounds
 
     def leave(self) -> None:
@@ -128,14 +128,14 @@ class MemberProcess(Host):
 
     def stepped(self, message: object) -> None:
         if self.world.trace.lines is not None:
-            self.world.tell_state(self)
+            self.world.trace_state(self)
         self.world.judge.stepped(self, message)
 
     def _maintain(self) -> VirtualProcess[None]:
         """Run round after round while the node is in the ring. A failed round changes nothing."""
         while self.ring.joined:
             self.rounds += 1
-            self.world.judge.view_is(self)
+            self.world.judge.check_view(self)
             with suppress(ClusterError):
                 yield from self.ring.maintain()
             yield self._pause(int(self.ring.pause_s(self.world.settings.interval_us)))

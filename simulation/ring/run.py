@@ -10,7 +10,7 @@ from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
-from simulation.network import befall
+from simulation.network import inject_fault
 from simulation.ring.plan import Kind, RingPlan, Settings
 from simulation.ring.trace import state_in_words
 from simulation.ring.world import RingWorld
@@ -21,7 +21,7 @@ FINAL_LOOKUPS = 20
 FINAL_LOOKUPS_S_MAX = 60
 
 
-def carry_out(
+def run_plan(
     settings: Settings,
     plan: RingPlan,
     *,
@@ -54,7 +54,7 @@ def perform_act(world: RingWorld, act: Act, lookups: Counter[str] | None = None)
         nodes = act.nodes if act.kind != Kind.SETTLE else ()
         names = " ".join(world.addresses[node].host for node in nodes)
         world.tell(f"*** {act.kind} {names}{act.lasting}")
-    if befall(world, act):
+    if inject_fault(world, act):
         return
     match act.kind:
         case Kind.CREATE:
@@ -69,10 +69,10 @@ def perform_act(world: RingWorld, act: Act, lookups: Counter[str] | None = None)
                 world, act.nodes[0], act.nodes[1], Counter() if lookups is None else lookups
             )
         case Kind.CRASH | Kind.LEAVE:
-            _strike(world, act)
+            _end_node(world, act)
 
 
-def _strike(world: RingWorld, act: Act) -> None:
+def _end_node(world: RingWorld, act: Act) -> None:
     process = world.process(act.nodes[0])
     if process is None:
         return
@@ -85,17 +85,17 @@ def _strike(world: RingWorld, act: Act) -> None:
         process.up = False
 
 
-def _start_lookup(world: RingWorld, first: int, key: int, ended_how: Counter[str]) -> None:
+def _start_lookup(world: RingWorld, first: int, key: int, lookup_counts: Counter[str]) -> None:
     target = identifier_of(f"key {key}")
 
     def ended(members: tuple[Member, ...] | None, error: ClusterError | None) -> None:
         if members is None:
-            ended_how["lookups failed"] += 1
+            lookup_counts["lookups failed"] += 1
             world.trace.tell(world.now_us, f"lookup of key {key}: {error}")
             return
         circle = world.judge.circle()
         right = bool(circle.members) and members[0] == circle.owner(target)
-        ended_how["lookups right" if right else "lookups stale"] += 1
+        lookup_counts["lookups right" if right else "lookups stale"] += 1
 
     Host(world).run(lookup(target, [world.addresses[first]]), ended)
 
@@ -120,14 +120,14 @@ def _await_ideal(world: RingWorld, outcome: Verdict) -> bool:
 
 def _look_up(world: RingWorld, outcome: Verdict) -> None:
     """In the ideal ring, every lookup must find the true owner."""
-    ended_how: Counter[str] = Counter()
+    lookup_counts: Counter[str] = Counter()
     numbers = [process.number for process in world.processes()]
     for key in range(FINAL_LOOKUPS if numbers else 0):
-        _start_lookup(world, numbers[key % len(numbers)], key, ended_how)
+        _start_lookup(world, numbers[key % len(numbers)], key, lookup_counts)
     for _ in range(FINAL_LOOKUPS_S_MAX):
-        if ended_how.total() == FINAL_LOOKUPS:
+        if lookup_counts.total() == FINAL_LOOKUPS:
             break
         world.run_until(world.now_us + SECOND_US)
-    outcome.work += ended_how
-    if numbers and ended_how["lookups right"] != FINAL_LOOKUPS:
-        raise Violation(f"H2: in the ideal ring, lookups ended {dict(ended_how)}")
+    outcome.work += lookup_counts
+    if numbers and lookup_counts["lookups right"] != FINAL_LOOKUPS:
+        raise Violation(f"H2: in the ideal ring, lookups ended {dict(lookup_counts)}")

@@ -68,10 +68,10 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
         )
         view.tell_nothing()
         if has_fingers(ring, successors_max):
-            fill(ring.fingers, ring.successors[-1], circle)
+            fill_fingers(ring.fingers, ring.successors[-1], circle)
     for _ in range(ROUNDS):
         for ring in rings:
-            perform(ring.stabilize(), directly(by_address, ring.me))
+            perform(ring.stabilize(), direct_transport(by_address, ring.me))
     return circle
 
 
@@ -83,26 +83,26 @@ def has_fingers(ring: RingMember, successors_max: int) -> bool:
     return ring.acquaintances.members.is_full
 
 
-def fill(fingers: Fingers, last_successor: Member, circle: Circle) -> None:
+def fill_fingers(fingers: Fingers, last_successor: Member, circle: Circle) -> None:
     """Set all fingers to their right values."""
     covered = last_successor.identifier
     while (start := fingers.next_start(covered)) is not None:
         fingers.found(start, circle.owner(start))
 
 
-def directly(
+def direct_transport(
     rings: Mapping[Address, RingMember], sender: Member | None = None
 ) -> Callable[[Ask], Message]:
     """Answer each Ask at once from ``rings``; no other member is up."""
 
-    def ask(wanted: Ask) -> Message:
-        ring = rings.get(wanted.address)
+    def ask(request: Ask) -> Message:
+        ring = rings.get(request.address)
         if ring is None:
-            raise NotListening(f"{wanted.address} refuses connections")
+            raise NotListening(f"{request.address} refuses connections")
         if sender is not None:
             ring.heard_from(sender)
-        reply = ring.handle(wanted.message, sender)
-        assert reply is not None, f"{wanted.message} is no message of the ring"
+        reply = ring.handle(request.message, sender)
+        assert reply is not None, f"{request.message} is no message of the ring"
         return reply
 
     return ask

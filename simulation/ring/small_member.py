@@ -16,7 +16,7 @@ from map_reduce.messages import Message, Neighbours
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.member import RingMember, Standing
 from map_reduce.transport import Ask
-from simulation.ring.detectors import Certain, Oracle
+from simulation.ring.detectors import OracleDetector, PerfectDetector
 from simulation.ring.judge import state_of
 
 Stabilize = Generator[Ask, Message, None]
@@ -24,7 +24,7 @@ Stabilize = Generator[Ask, Message, None]
 NOBODY: frozenset[Member] = frozenset()
 
 
-class Asking(Certain):
+class Asking(PerfectDetector):
     """A failure detector that learns of a death only by an unanswered request.
 
     In a small ring, only dead members do not answer, so it is never wrong, but can know it late:
@@ -98,7 +98,7 @@ class Reruns:
             me,
             now_s=lambda: 0.0,
             successors_max=self._successors_max,
-            detector=asking if self._by_asking else Oracle(lambda m: m not in self._dead),
+            detector=asking if self._by_asking else OracleDetector(lambda m: m not in self._dead),
         )
 
     def answer(self, local: Local, message: Message, dead: frozenset[Member]) -> Message | None:
@@ -183,7 +183,7 @@ def _frames(generator: Any) -> tuple[Any, ...]:
     while generator is not None:
         frame = generator.gi_frame
         values = {k: v for k, v in frame.f_locals.items() if k != "self"}
-        told = tuple(sorted((k, repr(v)) for k, v in values.items() if not hasattr(v, "send")))
-        frames.append((frame.f_code.co_name, frame.f_lasti, told))
+        variables = tuple(sorted((k, repr(v)) for k, v in values.items() if not hasattr(v, "send")))
+        frames.append((frame.f_code.co_name, frame.f_lasti, variables))
         generator = generator.gi_yieldfrom
     return tuple(frames)

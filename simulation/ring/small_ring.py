@@ -34,7 +34,7 @@ from map_reduce.ring.invariants import RingStates, broken, is_ideal, principals,
 from map_reduce.ring.member import RingMember
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.ring.judge import lives_on
+from simulation.ring.judge import has_live_successor
 from simulation.ring.small_member import Local, MemberEvent, Reruns, at_rest
 
 Small = tuple[int, ...]
@@ -81,10 +81,10 @@ class _Catalogue(Generic[T]):
         self._numbers: dict[Hashable, int] = {}
 
     def number(self, key: Hashable, value: T) -> int:
-        found = self._numbers.setdefault(key, len(self.values))
-        if found == len(self.values):
+        index = self._numbers.setdefault(key, len(self.values))
+        if index == len(self.values):
             self.values.append(value)
-        return found
+        return index
 
 
 @dataclass(frozen=True)
@@ -265,7 +265,7 @@ class SmallRing:
             if isinstance(view, Neighbours):
                 chain = (view.member, *view.successors)[: self._successors_max]
                 lists.append((self._members[i], chain))
-        return all(lives_on(owner, chain, ring) for owner, chain in lists)
+        return all(has_live_successor(owner, chain, ring) for owner, chain in lists)
 
     def _begin(self, state: Small, i: int, wrongly: bool = False) -> Small:
         key = (state[i], _dead_bits(state), wrongly)
@@ -284,16 +284,16 @@ class SmallRing:
             return state
         reply = live.reply
         if reply < 0:
-            asked = live.asks
-            peer, reply = self._answer(state, i, asked, doubted)
-            state = _with(state, asked, peer)
+            requests = live.asks
+            peer, reply = self._answer(state, i, requests, doubted)
+            state = _with(state, requests, peer)
             if self._late_replies and self._messages.values[reply] != _Unanswered():
                 return _with(state, i, self._awaiting(state[i], reply))
         key = (state[i], reply, _dead_bits(state))
         if (after := self._replied.get(key)) is None:
             message = self._messages.values[reply]
-            told = None if isinstance(message, _Unanswered) else message
-            event = MemberEvent("reply", told, self._dead(state))
+            received = None if isinstance(message, _Unanswered) else message
+            event = MemberEvent("reply", received, self._dead(state))
             after = self._enrol(self._reruns.after(self._local(state[i]), event))
             self._replied[key] = after
         return _with(state, i, after)
@@ -353,7 +353,7 @@ class SmallRing:
             else (n, n, n, False)
             for n in state
         ]
-        key = (tuple([int(part) for one in seen for part in one]), joiner)
+        key = (tuple([int(part) for entry in seen for part in entry]), joiner)
         if (known := self._joined.get(key)) is None:
             known = self._joined[key] = self._perform_join(state, joiner)
         return known

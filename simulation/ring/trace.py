@@ -12,7 +12,7 @@ def in_words(message: object) -> str:
     name = type(message).__name__
     match message:
         case Neighbours(_, predecessor, successors):
-            return f"{name}: {_place(predecessor, successors)}"
+            return f"{name}: {_describe_place(predecessor, successors)}"
         case Route(owns, members):
             return f"{name}: {'mine, then' if owns else 'ask'} {_hosts(members)}"
         case Notify(member) | Leaving(member) | Pong(member):
@@ -28,10 +28,12 @@ def state_in_words(state: RingState) -> str:
     if not state.joined:
         return f"{state.me.address.host} is {state.standing.value}"
     cut_off = ", cut off" if state.cut_off else ""
-    return f"{state.me.address.host}: {_place(state.predecessor, state.successors)}{cut_off}"
+    return (
+        f"{state.me.address.host}: {_describe_place(state.predecessor, state.successors)}{cut_off}"
+    )
 
 
-def _place(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
+def _describe_place(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
     before = predecessor.address.host if predecessor else "?"
     return f"{before} ← · → {_hosts(successors)}"
 

@@ -67,7 +67,7 @@ class RingWorld(MemberWorld):
         settle([process.ring for process in processes], self.settings.successors_max)
         self.judge.settled([process.ring for process in processes])
         for process in processes:
-            process.go_on()
+            process.start_rounds()
 
     def process(self, number: int) -> MemberProcess | None:
         """The node's process, or None if it is down."""
@@ -86,12 +86,12 @@ class RingWorld(MemberWorld):
             and process.ring.standing is not Standing.LEFT
         )
 
-    def stopped_lately(self, member: Member) -> bool:
+    def paused_recently(self, member: Member) -> bool:
         """Whether the member's process is paused, or was until a moment ago."""
         process = self.process(self.number_of(member.address))
         return process is not None and process.paused_until_us > self.now_us - 3 * SECOND_US
 
-    def views_on_their_way(self) -> Iterator[tuple[Member, Neighbours]]:
+    def views_in_flight(self) -> Iterator[tuple[Member, Neighbours]]:
         """Answers to GetNeighbours on their way, with their receivers."""
         for question, view in self.on_their_way.values():
             if question.open and question.host.sender is not None:
@@ -100,9 +100,9 @@ class RingWorld(MemberWorld):
     def in_words(self, message: object) -> str:
         return in_words(message)
 
-    def tell_state(self, process: MemberProcess) -> None:
+    def trace_state(self, process: MemberProcess) -> None:
         """Add a line to the trace if the member's place has changed."""
         words = state_in_words(process.ring)
-        if words != process.told:
-            process.told = words
+        if words != process.traced_state:
+            process.traced_state = words
             self.tell(f"    {words}")

@@ -61,11 +61,11 @@ def right_although(
         master = master_of(job, nodes)
         done = choose(master, [node for node in nodes if node != master])
         for name, victim in done:
-            FAULTS[name].hurt(victim)
+            FAULTS[name].inject(victim)
         gate.touch()
         results = job.result(RESULT_S_MAX)
         for name, victim in done:
-            assert FAULTS[name].took_hold(victim), f"{victim.name} was not hurt by {name}"
+            assert FAULTS[name].evidence(victim), f"{victim.name} was not hurt by {name}"
             FAULTS[name].heal(victim)
     assert results == expected
     cluster.await_copies([node.address for node in nodes], COPIES_S_MAX)

@@ -9,11 +9,11 @@ import pytest
 
 from map_reduce.transport.peers import perform
 from simulation.figures.__main__ import main
-from simulation.figures.counting import Cost, counted
+from simulation.figures.counting import Cost, count_cost
 from simulation.figures.paths import quantile
-from simulation.figures.still import StillRing, key_of
+from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
-from simulation.ring.settled import directly
+from simulation.ring.settled import direct_transport
 
 COMMANDS = {
     "paths": "--members 8 16 --lookups 20",
@@ -51,7 +51,7 @@ def test_one_seed_gives_one_table(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_the_path_is_without_the_asker_and_the_owner() -> None:
-    ring = StillRing(8, 7)
+    ring = StaticRing(8, 7)
     start, owner = ring.circle.members[0], ring.circle.members[3]
     cost, right = ring.look_up(start, owner.identifier)
     assert (cost.answers, cost.path, right) == (1, 0, True)
@@ -64,12 +64,12 @@ def test_the_path_is_without_the_asker_and_the_owner() -> None:
 
 
 def test_counting_changes_no_result() -> None:
-    ring = StillRing(30, 4)
+    ring = StaticRing(30, 4)
     for key in range(30):
         member = ring.rings[ring.circle.members[key].address]
         cost = Cost()
-        found = perform(counted(member.lookup(key_of(key)), cost), directly(ring.rings))
-        assert found == perform(member.lookup(key_of(key)), directly(ring.rings))
+        found = perform(count_cost(member.lookup(key_of(key)), cost), direct_transport(ring.rings))
+        assert found == perform(member.lookup(key_of(key)), direct_transport(ring.rings))
         assert cost.answers == ring.look_up(member.me, key_of(key))[0].answers
 
 

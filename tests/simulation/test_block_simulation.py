@@ -11,7 +11,7 @@ from simulation.blocks.__main__ import main
 from simulation.blocks.losses import REPAIR_S, blocks_lost, plan_deaths
 from simulation.blocks.mutants import MUTANTS
 from simulation.blocks.plan import draw_plan
-from simulation.blocks.run import carry_out
+from simulation.blocks.run import run_plan
 
 DIGEST = "bd073adb5d30d2741483b5ea84c863c6"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
@@ -38,12 +38,12 @@ def test_a_slice_of_seeds_holds(capsys):
 
 
 def test_a_run_is_decided_by_its_seed_alone():
-    outcome = carry_out(draw_plan(1))
+    outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
     assert outcome.digest == DIGEST
     code = (
         "from simulation.blocks.plan import draw_plan;"
-        "from simulation.blocks.run import carry_out;"
+        "from simulation.blocks.run import run_plan as carry_out;"
         "print(carry_out(draw_plan(1)).digest)"
     )
     again = subprocess.run(
@@ -58,7 +58,7 @@ def test_a_run_is_decided_by_its_seed_alone():
 
 
 def test_watching_changes_nothing():
-    assert carry_out(draw_plan(1), readable=True).digest == DIGEST
+    assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_watching_changes_nothing():
 )
 def test_a_block_layer_without_one_of_its_rules_is_found_out(name):
     for seed in range(SEEDS_MAX):
-        if carry_out(draw_plan(seed), mutant=MUTANTS[name]).violation:
+        if run_plan(draw_plan(seed), mutant=MUTANTS[name]).violation:
             print(f"{name}: found after {seed + 1} seeds")
             return
     pytest.fail(f"{SEEDS_MAX} seeds did not show what is wrong with {name}")
@@ -78,23 +78,23 @@ def test_a_block_layer_without_one_of_its_rules_is_found_out(name):
 
 @pytest.mark.parametrize("deaths", [[0, 1], [1, 2], [0, 2]])
 def test_nothing_is_lost_with_two_of_three_keepers_at_the_same_instant(deaths):
-    outcome = carry_out(plan_deaths(1, deaths, keepers=3))
+    outcome = run_plan(plan_deaths(1, deaths, keepers=3))
     assert blocks_lost(outcome) == 0
     assert outcome.work["reads done"] == 12
 
 
 @pytest.mark.parametrize("deaths", [[0, 1, 2, 3], [4, 3, 2, 1]])
 def test_nothing_is_lost_with_four_of_five_one_after_the_other(deaths):
-    outcome = carry_out(plan_deaths(2, deaths, apart_s=REPAIR_S))
+    outcome = run_plan(plan_deaths(2, deaths, apart_s=REPAIR_S))
     assert blocks_lost(outcome) == 0
     assert outcome.work["reads done"] == 12
 
 
 def test_a_block_is_lost_only_if_all_nodes_that_hold_it_are_lost():
-    assert blocks_lost(carry_out(plan_deaths(1, [0, 1, 2], keepers=3))) == 1
-    assert blocks_lost(carry_out(plan_deaths(1, [0, 1, 2], keepers=3, data_folders=True))) == 0
-    assert blocks_lost(carry_out(plan_deaths(1, [0, 1, 2, 3]))) == 0
-    assert blocks_lost(carry_out(plan_deaths(1, [0, 1, 2, 3, 4]))) >= 1
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], keepers=3))) == 1
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], keepers=3, data_folders=True))) == 0
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3]))) == 0
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3, 4]))) >= 1
 
 
 def test_a_failure_prints_the_command_that_repeats_it(capsys):

@@ -50,10 +50,10 @@ def test_three_members_that_learn_of_deaths_by_asking(
 @pytest.mark.parametrize(
     ("kind", "by_asking", "found"),
     [
-        (mutants.Untruncated, False, "R2"),
-        (mutants.LoyalToTheDead, False, "does not heal"),
-        (mutants.LoyalToTheDead, True, "does not heal"),
-        (mutants.BlindAdopter, True, "R1"),
+        (mutants.UntruncatedLists, False, "R2"),
+        (mutants.KeepsDeadPredecessor, False, "does not heal"),
+        (mutants.KeepsDeadPredecessor, True, "does not heal"),
+        (mutants.AdoptsUnasked, True, "R1"),
     ],
 )
 def test_the_exploration_sees_a_guard_missing(
@@ -71,14 +71,14 @@ def test_the_exploration_finds_the_double_loop_that_only_candidates_heal() -> No
         wrong_drops=True,
         crashes=False,
         settled=True,
-        kind=mutants.Uninjected,
+        kind=mutants.NoViewCandidates,
     )
     wrong, *_ = explore(ring, 200_000, healing=True).wrong
     assert "does not heal" in wrong
 
 
 def test_a_story_leads_from_the_start_to_what_is_wrong() -> None:
-    ring = SmallRing(in_ring_order(3), 2, kind=mutants.BlindAdopter, by_asking=True)
+    ring = SmallRing(in_ring_order(3), 2, kind=mutants.AdoptsUnasked, by_asking=True)
     told = [line for line in explore(ring, 5_000).wrong if line.split()[0] in "abc"]
     state = ring.start()
     for line in told:
@@ -104,5 +104,5 @@ def double_loop(kind: type[RingMember]) -> tuple[SmallRing, Small]:
 def test_a_double_loop_heals_by_candidate_injection_and_not_without() -> None:
     ring, state = double_loop(RingMember)
     assert ring.heals(state, set())
-    ring, state = double_loop(mutants.Uninjected)
+    ring, state = double_loop(mutants.NoViewCandidates)
     assert not ring.heals(state, set())

@@ -23,7 +23,7 @@ from simulation.membership.suspicion import (
 from simulation.membership.view import one_hop
 from simulation.ring import mutants
 from simulation.ring.plan import Kind, RingPlan, Settings
-from simulation.ring.run import carry_out
+from simulation.ring.run import run_plan
 
 S = SECOND_US
 ONE_WAY = (Act(5 * S, Kind.DEAFEN, (0, 1), 60 * S), Act(5 * S, Kind.DEAFEN, (1, 0), 60 * S))
@@ -38,7 +38,7 @@ def test_pauses_below_ten_seconds_deaf_links_and_storms_kill_nobody() -> None:
 
 def test_a_link_that_carries_nothing_kills_nobody_but_without_witnesses() -> None:
     assert false_deaths(6, 60, 1, ONE_WAY, RingMember) == []
-    assert false_deaths(6, 60, 1, ONE_WAY, mutants.Unconfirmed) != []
+    assert false_deaths(6, 60, 1, ONE_WAY, mutants.UnconfirmedDeaths) != []
 
 
 START = (Act(0, Kind.SETTLE, (5,)),)
@@ -58,10 +58,10 @@ CALLED_DEAD_JUST_NOW = (*START, Act(5 * S, Kind.PAUSE, (2,), 23_500_000))
 @pytest.mark.parametrize(
     ("kind", "acts", "told"),
     [
-        (mutants.Graceless, PAUSED_WATCHER, "F1"),
-        (mutants.Unrefuted, STOPPED, "misses"),
-        (mutants.Forgetful, CALLED_DEAD_JUST_NOW, "F2"),
-        (mutants.Taciturn, STOPPED, "misses"),
+        (mutants.NoGraceAfterPause, PAUSED_WATCHER, "F1"),
+        (mutants.NeverRefutes, STOPPED, "misses"),
+        (mutants.IgnoresVersions, CALLED_DEAD_JUST_NOW, "F2"),
+        (mutants.NoGossip, STOPPED, "misses"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -71,8 +71,8 @@ def test_the_judge_sees_a_guard_of_the_detector_or_the_view_missing(
     settings = Settings(2, members=6, quiet_s_max=60, successors_max=2)
     joiner = Act(52 * S, Kind.JOIN, (5, 0))
     plan = RingPlan((*acts, joiner), 60 * S)
-    assert carry_out(settings, plan).violation is None
-    violation = carry_out(settings, plan, kind=kind).violation
+    assert run_plan(settings, plan).violation is None
+    violation = run_plan(settings, plan, kind=kind).violation
     assert violation is not None
     assert told in violation
 

@@ -8,7 +8,7 @@ import pytest
 from simulation.records.__main__ import main
 from simulation.records.mutants import MUTANTS
 from simulation.records.plan import draw_plan
-from simulation.records.run import carry_out
+from simulation.records.run import run_plan
 
 DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
@@ -31,12 +31,12 @@ def test_a_slice_of_seeds_holds(first, capsys):
 
 
 def test_a_run_is_decided_by_its_seed_alone():
-    outcome = carry_out(draw_plan(1))
+    outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
     assert outcome.digest == DIGEST
     code = (
         "from simulation.records.plan import draw_plan;"
-        "from simulation.records.run import carry_out;"
+        "from simulation.records.run import run_plan as carry_out;"
         "print(carry_out(draw_plan(1)).digest)"
     )
     again = subprocess.run(
@@ -51,17 +51,17 @@ def test_a_run_is_decided_by_its_seed_alone():
 
 
 def test_watching_changes_nothing():
-    assert carry_out(draw_plan(1), readable=True).digest == DIGEST
+    assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 
 def test_other_seeds_are_other_runs():
-    assert carry_out(draw_plan(2)).digest != DIGEST
+    assert run_plan(draw_plan(2)).digest != DIGEST
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - HARMLESS_ALONE))
 def test_a_protocol_without_one_of_its_rules_is_found_out(name):
     for seed in range(SEEDS_MAX):
-        if carry_out(draw_plan(seed), mutant=MUTANTS[name]).violation:
+        if run_plan(draw_plan(seed), mutant=MUTANTS[name]).violation:
             print(f"{name}: found after {seed + 1} seeds")
             return
     pytest.fail(f"{SEEDS_MAX} seeds did not show what is wrong with {name}")
@@ -69,7 +69,7 @@ def test_a_protocol_without_one_of_its_rules_is_found_out(name):
 
 def users_can_see(name, seeds):
     return any(
-        carry_out(draw_plan(seed), mutant=MUTANTS[name], strict=False).violation for seed in seeds
+        run_plan(draw_plan(seed), mutant=MUTANTS[name], strict=False).violation for seed in seeds
     )
 
 

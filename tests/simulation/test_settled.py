@@ -10,7 +10,7 @@ from map_reduce.ring.member import Fingers
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.ring.plan import Settings, draw_plan
-from simulation.ring.run import carry_out
+from simulation.ring.run import run_plan
 from simulation.ring.world import RingWorld
 
 pytestmark = pytest.mark.long
@@ -83,7 +83,7 @@ def test_without_a_finger_it_is_another_one(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("accurate", [True, False])
 def test_a_run_can_begin_with_it(accurate: bool) -> None:
     settings = Settings(5, members=40, placed=36, seconds=20, faults=10, accurate=accurate)
-    assert carry_out(settings, draw_plan(settings)).violation is None
+    assert run_plan(settings, draw_plan(settings)).violation is None
 
 
 def test_the_owner_is_the_first_at_or_behind_a_place() -> None:

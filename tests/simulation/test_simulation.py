@@ -12,7 +12,7 @@ from map_reduce.testing.simulator.plan import shrink
 from simulation.__main__ import main
 from simulation.ring import mutants
 from simulation.ring.plan import Settings, draw_plan
-from simulation.ring.run import carry_out
+from simulation.ring.run import run_plan
 from simulation.verdict import Verdict
 
 TRACES = {True: "9d670ff4f1ee267e8957f5eb4dd7c5e4", False: "d015c2054393e25abfbf97f169ef4ee2"}
@@ -48,7 +48,7 @@ REGRESSIONS = [
 
 
 def run(settings: Settings, kind: type[RingMember] = RingMember) -> Verdict:
-    return carry_out(settings, draw_plan(settings), kind=kind)
+    return run_plan(settings, draw_plan(settings), kind=kind)
 
 
 @pytest.mark.parametrize("settings", REGRESSIONS, ids=lambda s: f"seed {s.seed}")
@@ -100,9 +100,9 @@ def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
-        (mutants.Untruncated, Settings(1, members=4, faults=0, seconds=10, accurate=True)),
-        (mutants.BlindAdopter, Settings(1, members=5, faults=0, seconds=10, accurate=True)),
-        (mutants.Hasty, Settings(5, members=6, faults=20, seconds=40, accurate=True)),
+        (mutants.UntruncatedLists, Settings(1, members=4, faults=0, seconds=10, accurate=True)),
+        (mutants.AdoptsUnasked, Settings(1, members=5, faults=0, seconds=10, accurate=True)),
+        (mutants.DeadAfterOneFailure, Settings(5, members=6, faults=20, seconds=40, accurate=True)),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -114,7 +114,7 @@ def test_the_judge_sees_a_guard_missing(kind: type[RingMember], settings: Settin
 def test_a_failure_prints_how_to_see_it_again(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(RingMember, "_list_from", mutants.Untruncated._list_from)
+    monkeypatch.setattr(RingMember, "_list_from", mutants.UntruncatedLists._list_from)
     flags = ["--seed", "1", "--members", "4", "--seconds", "5", "--faults", "2", "--accurate"]
     assert main(flags) == 1
     told = capsys.readouterr().out

@@ -1,7 +1,9 @@
 """Count words without a library, as a hand-written reference for other contenders.
 
-    python benchmarks/run.py speed/contenders/by_hand processes FILE    multiprocessing, one process per processor
-    python benchmarks/run.py speed/contenders/by_hand counter FILE      collections.Counter, one process
+    python benchmarks/run.py speed/contenders/by_hand MODE FILE
+
+    processes    multiprocessing, one process per processor
+    counter      collections.Counter, one process
 
 ``processes`` is hard to beat. All processes, the parent included, take byte ranges of the file from
 one queue and add up in their own dict. Each child sends its dict through a pipe as one marshalled
@@ -64,11 +66,11 @@ def count_in_processes(path: str) -> dict[str, int]:
     todo = context.SimpleQueue()
     children = []
     for _ in range(measure.processors() - 1):
-        ours, theirs = context.Pipe(duplex=False)
-        process = context.Process(target=child, args=(path, todo, theirs))
+        parent_end, child_end = context.Pipe(duplex=False)
+        process = context.Process(target=child, args=(path, todo, child_end))
         process.start()
-        theirs.close()
-        children.append((process, ours))
+        child_end.close()
+        children.append((process, parent_end))
     # Start the children first, because the queue's pipe holds only a limited number of unread
     # items.
     for piece in byte_ranges(path):

@@ -1,9 +1,11 @@
-"""The library as a contender.
+"""Count words with map-reduce, as a contender.
 
-python benchmarks/run.py speed/contenders/with_map_reduce embedded FILE    the node in the script's own process
-python benchmarks/run.py speed/contenders/with_map_reduce ring FILE        start a ring of three processes, count, stop it
-python benchmarks/run.py speed/contenders/with_map_reduce client FILE      on the ring that the cluster file names
-python benchmarks/run.py speed/contenders/with_map_reduce lines RUNS       the time of a three-line job, RUNS times, as JSON
+python benchmarks/run.py speed/contenders/with_map_reduce MODE ARGUMENT
+
+embedded FILE    the node in the script's own process
+ring FILE        start a ring of three processes, count, stop it
+client FILE      on the ring that the cluster file names
+lines RUNS       the time of a three-line job, RUNS times, as JSON
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ if __name__ == "__main__":
     if how == "lines":
         print(json.dumps(time_three_lines(int(argument))))
     elif how == "ring":
-        with local_ring.of_processes(os.environ):
+        with local_ring.running_ring(os.environ):
             counts = count_words(argument)
         measure.report(counts)
     else:

@@ -1,9 +1,11 @@
 """Other libraries as contenders, each used as in its own documentation.
 
-    python benchmarks/run.py speed/contenders/with_peers available       which can be imported here, as JSON
-    python benchmarks/run.py speed/contenders/with_peers NAME FILE       count the words of the file
-    python benchmarks/run.py speed/contenders/with_peers snippet -       the README's three lines on a Dask LocalCluster
-    python benchmarks/run.py speed/contenders/with_peers lines RUNS      the same on a warm one, RUNS times, as JSON
+    python benchmarks/run.py speed/contenders/with_peers MODE [ARGUMENT]
+
+    available       which can be imported here, as JSON
+    NAME FILE       count the words of the file
+    snippet -       the README's three lines on a Dask LocalCluster
+    lines RUNS      the same on a warm one, RUNS times, as JSON
 
 This file runs in an interpreter that has these libraries, but need not have map-reduce.
 """
@@ -160,13 +162,13 @@ def count_three_lines() -> dict[str, int]:
 
 
 def main() -> None:
-    what, *rest = sys.argv[1:]
-    if what == "available":
+    mode, *rest = sys.argv[1:]
+    if mode == "available":
         print(json.dumps(available()))
-    elif what == "snippet":
+    elif mode == "snippet":
         with dask_local_cluster():
             print("Word counts:", count_three_lines(), flush=True)
-    elif what == "lines":
+    elif mode == "lines":
         times_s = []
         with dask_local_cluster():
             for _ in range(int(rest[0]) + 1):
@@ -175,7 +177,7 @@ def main() -> None:
                 times_s.append(time.perf_counter() - before)
         print(json.dumps(times_s[1:]))
     else:
-        measure.report(CONTENDERS[what](rest[0]))
+        measure.report(CONTENDERS[mode](rest[0]))
 
 
 if __name__ == "__main__":

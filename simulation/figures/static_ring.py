@@ -12,8 +12,8 @@ from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.world import Draws
 from map_reduce.transport.peers import perform
-from simulation.figures.counting import Cost, counted
-from simulation.ring.settled import Circle, directly, settle
+from simulation.figures.counting import Cost, count_cost
+from simulation.ring.settled import Circle, direct_transport, settle
 
 PORT = 9000
 
@@ -28,7 +28,7 @@ def key_of(number: int) -> Identifier:
     return identifier_of(f"key {number}")
 
 
-class StillRing:
+class StaticRing:
     """An ideal ring, some of whose members can be dead without others knowing it.
 
     Unless ``view_max`` is given, views are no longer than lists. Then the ring has only lists and
@@ -66,9 +66,9 @@ class StillRing:
         This is ``RingMember.lookup``, but no member remembers which others did not answer.
         """
         cost = Cost()
-        procedure = counted(lookup(target, [start]), cost, asker=start.address)
+        procedure = count_cost(lookup(target, [start]), cost, asker=start.address)
         try:
-            found = perform(procedure, directly(self.rings))
+            owners = perform(procedure, direct_transport(self.rings))
         except ClusterError:
             return cost, False
-        return cost, found[0] == self.circle.owner(target)
+        return cost, owners[0] == self.circle.owner(target)
