@@ -5,7 +5,7 @@ measurements begin only after it. So lists, predecessors, views and fingers are 
 protocol's final values; the production table of fingers asks for one start after another and gets
 each owner. Then every member runs the production's stabilize twice, which adds all other knowledge.
 
-``tests/simulation/test_settled.py`` compares both ways.
+``tests/simulation/test_settled_ring.py`` compares both ways.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import threading
 from dataclasses import dataclass
 
 import pytest
-from test_steps import eventually, ids, on
+from test_chained_jobs import eventually, ids, on
 
 from map_reduce import reducers
 from map_reduce.errors import FunctionError, JobError, JobTimeoutError
