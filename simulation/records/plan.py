@@ -36,8 +36,8 @@ class RecordAct(Act):
 @dataclass(frozen=True)
 class RecordPlan(ActPlan):
     """``members``: number of the first members. ``leases``: the record has masters. ``care``:
-    number of members that the nodes maintain; 0: they do nothing. ``crash_chance``: probability that a
-    process dies while it sends the requests of a second phase, so that only one is sent."""
+    number of members that the nodes maintain; 0: they do nothing. ``crash_chance``: probability
+    that a process dies while it sends the requests of a second phase, so that only one is sent."""
 
     seed: int
     nodes: int

@@ -35,7 +35,7 @@ def test_every_example_has_its_expected_output():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_prints_what_is_expected(name, tmp_path):
+def test_an_example_prints_its_expected_output(name, tmp_path):
     assert output(name, cwd=tmp_path) == (EXAMPLES / "expected" / f"{name}.txt").read_text()
 
 

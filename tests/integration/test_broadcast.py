@@ -198,7 +198,7 @@ def test_it_fails_as_result_does(server):
 
 
 @pytest.mark.parametrize("name", ["counts", "many"])
-def test_results_that_were_released_are_told_of(server, name):
+def test_released_results_are_reported_as_released(server, name):
     job = job_with(server, RESULTS[name])
     job.wait(WAIT_S)
     job.release()

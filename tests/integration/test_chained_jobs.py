@@ -198,7 +198,7 @@ def eventually(call):
     raise AssertionError("it does not happen")
 
 
-def test_a_first_job_that_fails_is_told_when_the_second_is_started(server):
+def test_the_failure_of_a_first_job_is_raised_when_the_second_is_started(server):
     first = server.startup([1], lambda key, item: 1 / 0, count)
     with pytest.raises(ZeroDivisionError):
         server.startup(first, slowly, count)

@@ -78,7 +78,7 @@ def test_a_ring_whose_nodes_were_all_killed_at_once_has_its_records_again():
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("keep_data", [False, True])
-def test_the_history_of_records_on_a_ring_that_is_hurt_could_have_happened(keep_data):
+def test_the_history_of_records_on_a_ring_under_faults_is_linearizable(keep_data):
     with ChaosCluster(5, keep_data=keep_data, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}")
         print(result := records_under_chaos(cluster, seconds=25))

@@ -63,7 +63,7 @@ def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(mo
         assert not psutil.pid_exists(worker)
 
 
-def test_a_thread_that_waits_for_a_result_hears_of_the_close():
+def test_closing_wakes_a_thread_that_waits_for_a_result():
     server = ServerInterface(slots=1, quiet=True)
     job = server.startup(["a"], stuck, total)
     heard = []

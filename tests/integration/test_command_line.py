@@ -132,7 +132,7 @@ def test_run_reads_tables(folder, format, text):
     assert (done.returncode, done.stdout) == (0, "Rome\t5\n"), done.stderr
 
 
-def test_run_leaves_out_bad_records_and_tells_what_was_counted(folder):
+def test_run_skips_bad_records_and_prints_the_counters(folder):
     (folder / "numbers.txt").write_text("1\n2\nthree\n4\n")
     (folder / "sums.py").write_text(
         "from map_reduce import counter\n"

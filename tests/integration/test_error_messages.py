@@ -98,7 +98,7 @@ def test_a_map_that_is_async(server):
     assert "asyncio.run" in fails(server, BadPairError, ["a"], later, total)
 
 
-def test_a_reduce_for_two_values_hears_that_it_gets_a_list(server):
+def test_the_error_of_a_reduce_for_two_values_explains_that_it_gets_a_list(server):
     text = fails(server, ReduceError, ["a b"], words, lambda a, b: a + b)
     assert "reduce is called with two arguments, a key and the list of its values" in text
 
@@ -219,7 +219,7 @@ def test_no_node_answers(capsys):
         ServerInterface(address)
 
 
-def test_somebody_who_never_answers(monkeypatch):
+def test_a_server_that_never_answers(monkeypatch):
     monkeypatch.setattr(cluster, "CLUSTER_SILENT_S", 1.0)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))

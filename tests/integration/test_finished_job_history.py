@@ -140,7 +140,7 @@ def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
         again.close()
 
 
-def test_a_master_that_dies_before_it_has_told_takes_nothing_with_it(
+def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(JobMaster, "_note_past", lambda self: b"")

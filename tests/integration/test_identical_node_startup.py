@@ -119,7 +119,7 @@ def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_a
     assert "no cluster is known" in alike.call("status").stderr
 
 
-def test_a_node_returns_to_its_ring_whomever_it_is_told_to_join(
+def test_a_node_returns_to_its_ring_whatever_its_join_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.server.node.START_S_MAX", 0.1)

@@ -74,7 +74,7 @@ def test_the_share_of_user_code_is_seen(server):
     assert report.speed_up == report.cpu_s / report.time_s
 
 
-def test_of_a_job_that_is_too_short_no_share_is_told(server):
+def test_no_share_is_reported_for_a_job_that_is_too_short(server):
     job = server.startup(["a"], words, count)
     job.result()
     assert job.report.user_code_share is None

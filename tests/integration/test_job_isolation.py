@@ -87,7 +87,7 @@ def test_each_job_equals_its_run_in_a_fresh_process(server, tmp_path, rounds):
 
 @given(rounds=rounds)
 @examples(4)
-def test_so_it_does_on_a_ring(local_cluster, tmp_path, rounds):
+def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp_path, rounds):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         check(server, rounds, tmp_path / "gate")
 

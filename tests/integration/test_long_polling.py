@@ -209,7 +209,7 @@ def test_more_clients_than_the_bound_wait_and_others_are_answered(
         assert job.result(WAIT_S) == {0: 1}
 
 
-def test_a_node_that_leaves_answers_whom_it_holds(tmp_path: Path) -> None:
+def test_a_node_that_leaves_answers_its_waiting_clients(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     ring = MemoryRing(2)
     try:
@@ -233,7 +233,7 @@ def test_a_node_that_leaves_answers_whom_it_holds(tmp_path: Path) -> None:
         ring.close()
 
 
-def test_a_client_that_waits_hears_of_new_nodes(tmp_path: Path) -> None:
+def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
     """Otherwise its job would be lost for it if the only node that it knows froze."""
     gate = tmp_path / "gate"
     ring = MemoryRing(1)

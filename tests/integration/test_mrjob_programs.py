@@ -168,7 +168,7 @@ def test_errors_name_the_line_and_keep_their_type(run, tmp_path):
     assert f"line 1 of {path}" in str(raised.value)
 
 
-def test_a_command_that_fails_is_told_with_what_it_has_said(run, texts):
+def test_a_command_that_fails_is_reported_with_its_output(run, texts):
     class Broken(programs.Commands):
         def mapper_cmd(self):
             return "cat > /dev/null; echo no such thing >&2; exit 3"

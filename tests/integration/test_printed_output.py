@@ -139,7 +139,7 @@ def test_the_command_leaves_printed_lines_in_their_streams(tmp_path: Path) -> No
     assert "err" in done.stderr.splitlines()
 
 
-def test_it_can_be_shown_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
+def test_printed_output_can_be_redirected(capsys: pytest.CaptureFixture[str]) -> None:
     to = io.StringIO()
     with ServerInterface(slots=1, quiet=True, prints=to) as server:
         server.startup(["1"], talking, total).result(WAIT_S)
@@ -156,7 +156,7 @@ def ring() -> Iterator[MemoryRing]:
         made.close()
 
 
-def test_a_cluster_tells_it_when_asked_also_after_the_end(ring: MemoryRing) -> None:
+def test_a_cluster_returns_printed_output_also_after_the_job_has_ended(ring: MemoryRing) -> None:
     lines = [str(number) for number in range(30)]
     submitted = submit(ring.access, Job(talking, total), read_inputs(lines), 3, {})
     job = JobHandle(ring.access, submitted, "talking", show_progress=False)

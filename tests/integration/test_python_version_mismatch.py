@@ -35,7 +35,7 @@ def address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[str]
         assert main(["stop"]) == 0
 
 
-def test_it_is_passed_over_with_a_word_unless_it_was_named(
+def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
     address: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ServerInterface(slots=1) as server:
@@ -54,7 +54,9 @@ def test_it_is_passed_over_with_a_word_unless_it_was_named(
         ServerInterface()
 
 
-def test_it_can_be_looked_at(address: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_ring_of_another_python_can_be_inspected(
+    address: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["ring"]) == main(["ping", "--address", address]) == main(["jobs"]) == 0
     assert "a ring of 2" in capsys.readouterr().out
     assert main(["cluster", "--nodes", "1", "--detach"]) == 2

@@ -114,7 +114,7 @@ def test_credentials_of_the_environment(
     assert here.startup(address, first, reducers.sum).result() == {"odd": 1}
 
 
-def test_an_error_of_a_worker_tells_no_credentials(
+def test_an_error_of_a_worker_reveals_no_credentials(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = s3.put("a.txt", b"odd\nbroken\n\n")

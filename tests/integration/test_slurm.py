@@ -122,7 +122,7 @@ def run(
     )
 
 
-def test_a_wrong_start_is_told(commands: Path) -> None:
+def test_a_wrong_start_is_reported(commands: Path) -> None:
     assert "name a program" in run(commands, SCRIPT).stderr
     result = run(commands, SCRIPT, "python", "program.py")
     assert result.returncode == 2

@@ -19,7 +19,7 @@ def test_lookups_find_their_way_while_nobody_has_noticed_that_half_is_gone() -> 
     assert 3 < many < 7
 
 
-def test_lists_of_four_do_not_carry_a_ring_through_it() -> None:
+def test_lists_of_four_do_not_survive_the_loss_of_half() -> None:
     (failed,) = lookups_after(300, 4, [0.5], 200, seed=1).column("failed")
     assert int(failed) > 20
 
@@ -28,7 +28,7 @@ def test_lists_of_four_do_not_carry_a_ring_through_it() -> None:
     ("module", "name", "value"),
     [(member, "CLOSEST_MAX", 4), (lookup, "SMALL_RING_MAX", 1 << 20)],
 )
-def test_naming_few_ways_on_or_taking_large_rings_for_small_does_not(
+def test_lookups_fail_with_few_next_hops_or_a_wrong_ring_size(
     monkeypatch: pytest.MonkeyPatch, module: object, name: str, value: int
 ) -> None:
     monkeypatch.setattr(member, "CLOSEST_MAX", 4)

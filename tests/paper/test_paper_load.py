@@ -26,7 +26,7 @@ def test_hashing_alone_gives_the_fullest_many_times_its_share(
     assert alone["max"] > 5
 
 
-def test_virtual_nodes_even_it_out(by_rule: dict[str, dict[str, float]]) -> None:
+def test_virtual_nodes_even_out_the_load(by_rule: dict[str, dict[str, float]]) -> None:
     virtual = by_rule["20 virtual nodes"]
     assert virtual["p99"] == pytest.approx(1.6, abs=0.15)
     assert virtual["p1"] == pytest.approx(0.5, abs=0.12)

@@ -13,7 +13,7 @@ TOLERANCE = 0.25
 
 
 @pytest.mark.parametrize("members", [256])
-def test_with_fingers_alone_it_is_half_of_the_logarithm(members: int) -> None:
+def test_with_fingers_alone_a_path_is_half_of_the_logarithm(members: int) -> None:
     row = paths([members], [1], 1000, seed=1)
     assert row.column("mean")[0] == pytest.approx(log2(members) / 2, abs=TOLERANCE)
     assert row.column("wrong") == [0]
@@ -25,7 +25,7 @@ def test_a_list_of_sixteen_saves_two_members() -> None:
     assert alone - listed == pytest.approx(log2(16) / 2, abs=TOLERANCE)
 
 
-def test_without_fingers_it_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_fingers_paths_are_longer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Fingers, "members", lambda self: ())
     (mean,) = paths([128], [4], 100, seed=1).column("mean")
     assert float(mean) > log2(128) / 2 + 4

@@ -16,7 +16,7 @@ def test_a_view_of_the_whole_ring_leaves_one_to_ask_and_costs_memory() -> None:
     assert table.column("fingers")[0] == 0
 
 
-def test_it_is_nearly_so_while_members_come_and_go() -> None:
+def test_most_lookups_ask_one_member_while_members_come_and_go() -> None:
     setup = Setup(40, 8, interval_s=0.5, rate=0.1, seconds=30, lookups_per_s=20, view_max=1024)
     lookups = lookups_during(setup, seed=1)
     assert lookups.ended > 300

@@ -96,7 +96,7 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     files = [path.relative_to(wheel) for path in wheel.rglob("*") if path.is_file()]
     (info,) = wheel.glob("*.dist-info")
     assert {path.parts[0] for path in files} == {"map_reduce", info.name}
-    page = Path("map_reduce", "dashboard", "page")
+    page = Path("map_reduce", "client", "dashboard", "page")
     assert {path.name for path in files if path.parent == page} == set(os.listdir(ROOT / page))
     package = {
         path.suffix for path in files if path.parts[0] == "map_reduce" and path.parent != page

@@ -93,7 +93,7 @@ def test_script_can_be_run_and_is_well_formed(path: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*SCRIPTS, *CONTAINER_SCRIPTS])
-def test_help_tells_the_usage(name: str) -> None:
+def test_help_prints_the_usage(name: str) -> None:
     result = run(ROOT / "scripts" / name, "--help")
     assert result.returncode == 0
     assert f"scripts/{name}" in result.stdout
@@ -113,7 +113,7 @@ def test_python_that_does_not_run_is_named(clone: Path) -> None:
     assert not (clone / ".venv").exists()
 
 
-def test_old_python_is_told_from_none(clone: Path) -> None:
+def test_an_old_python_is_distinguished_from_a_missing_one(clone: Path) -> None:
     old = stand_in(clone / "bin", "python3", 'printf "old 3.8.10 /usr/bin/python3"')
     result = run(clone / "scripts/demo", PYTHON=str(old))
     assert result.returncode == 1
@@ -314,7 +314,7 @@ def test_batch_run_names_what_is_wrong_with_its_arguments(
     ],
     ids=lambda command: command[0],
 )
-def test_without_an_engine_is_said_what_to_do(tmp_path: Path, command: list[str]) -> None:
+def test_without_an_engine_the_error_says_what_to_do(tmp_path: Path, command: list[str]) -> None:
     name, *arguments = command
     result = run(ROOT / "scripts" / name, *arguments, DOCKER=str(tmp_path / "none"))
     assert result.returncode == 1

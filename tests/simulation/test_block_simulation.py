@@ -29,11 +29,11 @@ LATE = {"leave-without-hand-over", "keep-unchecked"}
 @pytest.mark.parametrize(
     "seed", [269, 10106, 10703, 100244, 101220, 102592, 103752, 104012, 200555]
 )
-def test_seeds_that_once_found_something_hold(seed, capsys):
+def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
 
 
-def test_a_slice_of_seeds_holds(capsys):
+def test_a_sample_of_seeds_passes(capsys):
     assert main(["--seeds", "25"]) == 0, capsys.readouterr().out
 
 
@@ -57,7 +57,7 @@ def test_a_run_is_decided_by_its_seed_alone():
     assert again.stdout.strip() == DIGEST
 
 
-def test_watching_changes_nothing():
+def test_tracing_does_not_change_a_run():
     assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 

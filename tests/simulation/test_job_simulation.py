@@ -32,7 +32,7 @@ def test_a_seed_decides_everything():
 
 
 @pytest.mark.parametrize("name", sorted(FOUND_BY))
-def test_the_judge_finds_what_is_missing(name):
+def test_the_judge_catches_mutants(name):
     with mutated(name):
         assert carry_out(draw_plan(FOUND_BY[name])).violation
     assert carry_out(draw_plan(FOUND_BY[name])).violation is None

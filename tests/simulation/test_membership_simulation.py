@@ -65,7 +65,7 @@ CALLED_DEAD_JUST_NOW = (*START, Act(5 * S, Kind.PAUSE, (2,), 23_500_000))
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_judge_sees_a_guard_of_the_detector_or_the_view_missing(
+def test_the_judge_catches_mutants_of_the_detector_and_the_view(
     kind: type[RingMember], acts: tuple[Act, ...], told: str
 ) -> None:
     settings = Settings(2, members=6, quiet_s_max=60, successors_max=2)
@@ -115,7 +115,7 @@ def test_the_command_prints_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert "in one hop" in capsys.readouterr().out
 
 
-def test_a_kill_is_closed_over_soon_and_a_silence_later() -> None:
+def test_the_ring_closes_sooner_after_a_kill_than_after_silence() -> None:
     ((_, killed_s, _, vanished_s, _),) = closing([5], 2, seed=1).rows
     assert 5 <= float(killed_s) < 10
     assert 20 <= float(vanished_s) < 30

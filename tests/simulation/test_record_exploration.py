@@ -51,7 +51,7 @@ def test_a_change_of_members_on_top_of_what_was_merely_seen_is_found_out():
     assert Explorer(scenario).explore(len(explored.new)).violation is None
 
 
-def test_the_command_says_what_it_has_seen(capsys):
+def test_the_command_prints_the_explored_states(capsys):
     assert main(["--explore", "one-of-three-replaced"]) == 0
     assert "states, all that can happen; nothing wrong" in capsys.readouterr().out
     assert main(["--explore", "two-writers", "--depth", "5"]) == 0

@@ -21,12 +21,12 @@ SEEDS_MAX = 150
 
 
 @pytest.mark.parametrize("seed", [11126, 12636])
-def test_seeds_that_once_found_something_hold(seed, capsys):
+def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("first", range(0, 60, 20))
-def test_a_slice_of_seeds_holds(first, capsys):
+def test_a_sample_of_seeds_passes(first, capsys):
     assert main(["--seed", str(first), "--seeds", "20"]) == 0, capsys.readouterr().out
 
 
@@ -50,7 +50,7 @@ def test_a_run_is_decided_by_its_seed_alone():
     assert again.stdout.strip() == DIGEST
 
 
-def test_watching_changes_nothing():
+def test_tracing_does_not_change_a_run():
     assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 

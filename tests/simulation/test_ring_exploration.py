@@ -18,13 +18,13 @@ def test_three_members_hold_and_heal_in_every_state() -> None:
     assert findings.states > 1_000
 
 
-def test_so_they_do_with_one_successor() -> None:
+def test_three_members_with_one_successor_hold_and_heal() -> None:
     findings = explore(SmallRing(in_ring_order(3), 1), 10_000)
     assert findings.wrong == []
     assert findings.exhausted
 
 
-def test_four_members_hold_as_far_as_we_look() -> None:
+def test_four_members_hold_in_the_explored_states() -> None:
     findings = explore(SmallRing(in_ring_order(4), 2), 3_000)
     assert findings.wrong == []
 
@@ -56,7 +56,7 @@ def test_three_members_that_learn_of_deaths_by_asking(
         (mutants.AdoptsUnasked, True, "R1"),
     ],
 )
-def test_the_exploration_sees_a_guard_missing(
+def test_the_exploration_catches_mutants(
     kind: type[RingMember], by_asking: bool, found: str
 ) -> None:
     ring = SmallRing(in_ring_order(3), 2, kind=kind, by_asking=by_asking)
@@ -77,7 +77,7 @@ def test_the_exploration_finds_the_double_loop_that_only_candidates_heal() -> No
     assert "does not heal" in wrong
 
 
-def test_a_story_leads_from_the_start_to_what_is_wrong() -> None:
+def test_a_violation_comes_with_the_steps_that_lead_to_it() -> None:
     ring = SmallRing(in_ring_order(3), 2, kind=mutants.AdoptsUnasked, by_asking=True)
     told = [line for line in explore(ring, 5_000).wrong if line.split()[0] in "abc"]
     state = ring.start()

@@ -52,13 +52,13 @@ def run(settings: Settings, kind: type[RingMember] = RingMember) -> Verdict:
 
 
 @pytest.mark.parametrize("settings", REGRESSIONS, ids=lambda s: f"seed {s.seed}")
-def test_seeds_that_once_found_a_fault_find_none(settings: Settings) -> None:
+def test_regression_seeds_pass(settings: Settings) -> None:
     assert run(settings).violation is None
 
 
 @pytest.mark.parametrize("accurate", [True, False])
 @pytest.mark.parametrize("members", [3, 6, 9])
-def test_a_slice_of_seeds_holds(members: int, accurate: bool) -> None:
+def test_a_sample_of_seeds_passes(members: int, accurate: bool) -> None:
     for seed in range(500, 504):
         settings = Settings(seed, members=members, seconds=40, faults=8, accurate=accurate)
         assert run(settings).violation is None, settings.flags()
@@ -106,7 +106,7 @@ def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_judge_sees_a_guard_missing(kind: type[RingMember], settings: Settings) -> None:
+def test_the_judge_catches_mutants(kind: type[RingMember], settings: Settings) -> None:
     assert run(settings).violation is None
     assert run(settings, kind).violation is not None
 

@@ -61,27 +61,29 @@ def known(world: RingWorld) -> dict[str, tuple[object, ...]]:
     ("members", "successors_max", "view_max"),
     [(1, 4, 9), (2, 4, 9), (4, 4, 9), (5, 4, 9), (40, 3, 60), (40, 3, 8)],
 )
-def test_it_is_what_joining_leads_to(members: int, successors_max: int, view_max: int) -> None:
+def test_a_settled_ring_equals_one_that_joined(
+    members: int, successors_max: int, view_max: int
+) -> None:
     there = settled(members, successors_max, view_max)
     assert flaws(there.judge.ring(), successors_max) == []
     assert known(there) == known(joined(members, successors_max, view_max))
 
 
-def test_left_alone_it_stays_as_it_is() -> None:
+def test_a_settled_ring_does_not_change() -> None:
     world = settled(60, 4)
     before = known(world)
     world.run_until(20 * SECOND_US)
     assert known(world) == before
 
 
-def test_without_a_finger_it_is_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_finger_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = known(joined(40, 3, 8))
     monkeypatch.setattr(Fingers, "found", lambda self, start, owner: self.skip(start))
     assert known(settled(40, 3, 8)) != grown
 
 
 @pytest.mark.parametrize("accurate", [True, False])
-def test_a_run_can_begin_with_it(accurate: bool) -> None:
+def test_a_run_can_begin_with_a_settled_ring(accurate: bool) -> None:
     settings = Settings(5, members=40, placed=36, seconds=20, faults=10, accurate=accurate)
     assert run_plan(settings, draw_plan(settings)).violation is None
 

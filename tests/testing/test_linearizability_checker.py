@@ -1,4 +1,4 @@
-"""The judge of histories, on histories known to be right and wrong."""
+"""The linearizability checker, on histories that are known to be right or wrong."""
 
 from dataclasses import replace
 from itertools import permutations
@@ -155,7 +155,7 @@ def test_a_write_of_what_is_there_may_be_needed_later():
 
 
 @given(st.lists(operations(), max_size=5))
-def test_it_agrees_with_trying_every_order(history):
+def test_the_checker_agrees_with_trying_every_order(history):
     assert (explain(history) is None) == linearizable_by_brute_force(history)
 
 

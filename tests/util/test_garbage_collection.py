@@ -19,7 +19,7 @@ def as_it_was():
     gc.enable()
 
 
-def test_it_goes_on_afterwards():
+def test_garbage_collection_resumes_after_a_pause():
     with not_collecting():
         assert not gc.isenabled()
         with not_collecting():
@@ -35,7 +35,7 @@ def test_garbage_collection_that_the_user_disabled_stays_disabled():
     assert not gc.isenabled()
 
 
-def test_after_an_error_too():
+def test_garbage_collection_resumes_after_an_error():
     with pytest.raises(KeyError), not_collecting():
         raise KeyError
     assert gc.isenabled()
