@@ -1,8 +1,8 @@
 """Run a suite of workloads with other libraries and with map-reduce.
 
     python benchmarks/run.py speed/suite SUITE DATA [--rounds 5] [--workloads w1,w4]
-        [--contenders mp,ray]
-        [--reference mp] [--peers-python PATH] [--log FILE] [--phases] [--map NAME [ARGUMENT]]
+        [--contenders mp,ray] [--reference mp] [--peers-python PATH] [--log FILE] [--phases]
+        [--map NAME [ARGUMENT]]
 
 SUITE is a folder with a program for each contender, called as ``NAME.py WORKLOAD INPUT --out
 FOLDER``. The last line that it prints is JSON with at least ``startup_s``, ``total_s`` (from

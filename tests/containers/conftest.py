@@ -38,12 +38,12 @@ def image() -> Iterator[str]:
 @pytest.fixture
 def cluster(image: str, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Not started yet; ended afterwards, with all that it left."""
-    made = Cluster("test", tmp_path, image=IMAGE, network=NETWORK)
-    yield made
+    new_cluster = Cluster("test", tmp_path, image=IMAGE, network=NETWORK)
+    yield new_cluster
     if request.node.rep_call_failed:
-        for name in made.containers():
+        for name in new_cluster.containers():
             print(f"--- {name}\n{docker('logs', '--tail', '20', name, check=False)}")
-    made.end()
+    new_cluster.end()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -101,8 +101,13 @@ class Kubernetes:
     def __init__(self, programs: Path, folder: Path) -> None:
         self.folder = folder
         self.environ = {**os.environ, "KUBECONFIG": str(folder / "client")}
-        found = folder / "bin", programs / "bin", Path(sys.executable).parent, os.environ["PATH"]
-        self.environ["PATH"] = os.pathsep.join(map(str, found))
+        search_path = (
+            folder / "bin",
+            programs / "bin",
+            Path(sys.executable).parent,
+            os.environ["PATH"],
+        )
+        self.environ["PATH"] = os.pathsep.join(map(str, search_path))
 
     def run(self, command: str, cwd: Path | None = None, timeout_s: float = 300.0) -> str:
         """Run a command as somebody would who uses the cluster. Returns what it prints."""
@@ -119,8 +124,8 @@ class Kubernetes:
         return done.stdout
 
     def _state(self) -> str:
-        told = "get pods -o wide", "get events", "logs --tail 9 -l app=map-reduce"
-        command = ["sh", "-c", "; ".join(f"kubectl {each} | tail -n 50" for each in told)]
+        commands = "get pods -o wide", "get events", "logs --tail 9 -l app=map-reduce"
+        command = ["sh", "-c", "; ".join(f"kubectl {each} | tail -n 50" for each in commands)]
         done = subprocess.run(command, env=self.environ, capture_output=True, text=True, timeout=60)
         return done.stdout + done.stderr
 
@@ -134,14 +139,14 @@ def kubernetes(programs: Path, folder: Path, images: tuple[str, str]) -> Iterato
     """
     cluster = Kubernetes(programs, folder)
     token = secrets.token_hex(16)
-    given = {"folder": folder, "programs": programs, "host": HOST, "port": API, "token": token}
+    values = {"folder": folder, "programs": programs, "host": HOST, "port": API, "token": token}
     for name in ("bin", "cni", "run", "kubelet"):
         (folder / name).mkdir()
-    (folder / "containerd.toml").write_text(CONTAINERD.format(**given))
+    (folder / "containerd.toml").write_text(CONTAINERD.format(**values))
     (folder / "cni/pods.conflist").write_text(PODS_NETWORK)
-    (folder / "client").write_text(CLIENT.format(**given))
-    (folder / "kubelet.yaml").write_text(KUBELET.format(**given))
-    (folder / "names").write_text(NAMES.format(**given))
+    (folder / "client").write_text(CLIENT.format(**values))
+    (folder / "kubelet.yaml").write_text(KUBELET.format(**values))
+    (folder / "names").write_text(NAMES.format(**values))
     (folder / "tokens").write_text(f'{token},admin,admin,"system:masters"\n')
     command = folder / "bin/kubectl"
     command.write_text(f'#!/bin/sh\nexec {" ".join(INSIDE)} {programs}/bin/kubectl "$@"\n')

@@ -115,7 +115,7 @@ def test_after_a_reboot_with_other_addresses_all_is_there(compose: Compose) -> N
     docker("start", *compose("ps", "-a", "-q", "certificates").split())
     assert addresses(nodes) != before
 
-    told = client(compose, f"{AWAIT_RING}; map-reduce fetch {job} --json; map-reduce jobs")
-    results = told.splitlines()[:2]
+    output = client(compose, f"{AWAIT_RING}; map-reduce fetch {job} --json; map-reduce jobs")
+    results = output.splitlines()[:2]
     assert sorted(results) == ['["a", 1]', '["b", 2]']
-    assert f"\n{job[:12]}" in told
+    assert f"\n{job[:12]}" in output

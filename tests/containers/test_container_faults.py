@@ -36,15 +36,15 @@ def total(word: str, counts: list[int]) -> int:
 
 
 def master_of(job: JobHandle, nodes: Sequence[Container]) -> Container:
-    found: list[str | None] = []
+    masters: list[str | None] = []
 
     def is_told() -> bool:
         with contextlib.suppress(ClusterError):
-            found.append(job.master)
-        return bool(found and found[-1])
+            masters.append(job.master)
+        return bool(masters and masters[-1])
 
     wait_until("the job has a master", is_told)
-    return next(node for node in nodes if str(node.address) == found[-1])
+    return next(node for node in nodes if str(node.address) == masters[-1])
 
 
 def right_although(

@@ -32,9 +32,9 @@ def counted_words(cluster: Cluster) -> list[str]:
 def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
     cluster: Cluster,
 ) -> None:
-    told = cluster.start(3)
-    assert "finds the ring of 3" in told
-    assert "python examples/word_count.py --file examples/sample.txt" in told
+    output = cluster.start(3)
+    assert "finds the ring of 3" in output
+    assert "python examples/word_count.py --file examples/sample.txt" in output
     assert counted_words(cluster) == ["      942  words, 290 of them distinct"]
     in_container = cluster.script("run_client", "test", "examples/word_count.py", "--file", SAMPLE)
     assert "942  words, 290 of them distinct" in in_container
@@ -49,9 +49,9 @@ def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
     assert "is in its ring, with 2 successors" in docker(*check)
     stopped = docker("stop", cluster.container(2))  # in order, so that nobody has to find out
     assert stopped == cluster.container(2)
-    said = lambda: docker(*check, check=False)  # noqa: E731  it fails, since a node is missing
-    wait_until("the ring is of two", lambda: "with 1 successor" in said())
-    wait_until("the third is missed", lambda: "2 of 3 nodes are in the ring" in said())
+    ping = lambda: docker(*check, check=False)  # noqa: E731  it fails, since a node is missing
+    wait_until("the ring is of two", lambda: "with 1 successor" in ping())
+    wait_until("the third is missed", lambda: "2 of 3 nodes are in the ring" in ping())
 
     cluster.script("batch_kill", "test")
     assert cluster.containers() == []
@@ -75,8 +75,8 @@ def test_containers_of_an_interrupted_run_are_removed(cluster: Cluster) -> None:
 
     docker("create", "--name", cluster.container(1), "--label", "map-reduce.cluster=test",
            "--entrypoint", "true", "map-reduce-test/node")  # fmt: skip
-    told = cluster.start(1)
-    assert "Removing containers that an earlier run has left" in told
+    output = cluster.start(1)
+    assert "Removing containers that an earlier run has left" in output
 
 
 def test_following_goes_on_when_nodes_are_restarted_and_ends_with_the_script(
@@ -128,8 +128,8 @@ def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
     ]
     try:
         for run in runs:
-            _, told = run.communicate(timeout=200)
-            assert run.returncode == 0, told
+            _, output = run.communicate(timeout=200)
+            assert run.returncode == 0, output
     finally:
         cluster.script("batch_kill", "test-b", "--now")
 
@@ -137,15 +137,15 @@ def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
 def test_the_subnet_is_one_that_nobody_has_unless_one_is_asked_for(cluster: Cluster) -> None:
     docker("network", "create", "--subnet", "172.18.0.0/16", cluster.network, check=False)
     cluster.environ["MR_NETWORK"] = "map-reduce-test-second"
-    told = cluster.script("batch_run", "test", "1", "--no-build")
-    assert "Making the network map-reduce-test-second (172.28.0.0/16)" in told
+    output = cluster.script("batch_run", "test", "1", "--no-build")
+    assert "Making the network map-reduce-test-second (172.28.0.0/16)" in output
     assert "the ring of 2" in cluster.script("batch_scale", "test", "2")
     cluster.script("batch_kill", "test", "--network")
 
     cluster.environ["MR_SUBNET"] = "172.18.0.0/16"
-    told = cluster.script("batch_run", "test", "1", "--no-build", check=False)
-    assert "could not be made" in told
-    assert "MR_SUBNET=" in told
+    output = cluster.script("batch_run", "test", "1", "--no-build", check=False)
+    assert "could not be made" in output
+    assert "MR_SUBNET=" in output
     assert cluster.containers() == []
 
 
@@ -201,5 +201,5 @@ def test_a_cluster_grows_and_shrinks(cluster: Cluster) -> None:
     assert docker("inspect", "--format", limit, cluster.container(3)) == "1000000000"
     assert "the ring of 1" in cluster.script("batch_scale", "test", "1")
     assert cluster.containers() == [cluster.container(1)]
-    told = cluster.script("batch_scale", "other", "2", check=False)
-    assert "no container of the cluster 'other' runs" in told
+    output = cluster.script("batch_scale", "other", "2", check=False)
+    assert "no container of the cluster 'other' runs" in output

@@ -61,8 +61,8 @@ def cluster(image: str, tmp_path: Path) -> Iterator[Kubernetes]:
 
 def test_a_cluster_from_the_manifest_outlives_its_pods(cluster: Kubernetes, tmp_path: Path) -> None:
     (tmp_path / "deploy").symlink_to(MANIFEST.parent)
-    said = cluster.run(first_commands(), cwd=tmp_path)
-    assert "the ring is ideal" in said
+    output = cluster.run(first_commands(), cwd=tmp_path)
+    assert "the ring is ideal" in output
 
     one_dies = "sleep 2; kubectl delete pod map-reduce-1 --wait=false >&2"
     job = cluster.run(f"({one_dies}) & {RUN}").strip()

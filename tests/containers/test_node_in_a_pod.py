@@ -90,11 +90,11 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 def test_a_worker_that_fills_the_container_is_ended_before_the_kernel_ends_all(image: str) -> None:
     limits = ("--memory", "384m", "--memory-swap", "384m")
     command = ("--network=none", *limits, "--entrypoint", "sh", image, "-euc", GREEDY)
-    said = docker("run", "--rm", *command)
-    told = "when the 384 MiB that this node's container or service can use were nearly full"
-    assert told in said
-    assert "near line 9 of" in said or "at line" in said
-    assert "\noom_kill 0" in said
+    output = docker("run", "--rm", *command)
+    expected = "when the 384 MiB that this node's container or service can use were nearly full"
+    assert expected in output
+    assert "near line 9 of" in output or "at line" in output
+    assert "\noom_kill 0" in output
 
 
 FILL = """
@@ -114,6 +114,8 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 def test_workers_that_all_fill_the_container_never_use_up_its_memory(image: str) -> None:
     limits = ("--memory", "512m", "--memory-swap", "512m")
     command = ("--network=none", *limits, "--entrypoint", "sh", image, "-euc", FILL)
-    said = docker("run", "--rm", *command)
-    assert "when the 512 MiB that this node's container or service can use were nearly full" in said
-    assert "\noom_kill 0" in said
+    output = docker("run", "--rm", *command)
+    assert (
+        "when the 512 MiB that this node's container or service can use were nearly full" in output
+    )
+    assert "\noom_kill 0" in output

@@ -72,9 +72,9 @@ def test_network_packages_cluster_and_words_counted(terminal: dict[str, object])
                 break
         else:
             pytest.fail(f"{CLUSTER}: {''.join(seen)}")
-        told = run(COUNT, terminal)
-        assert "using the cluster at 172.18.1." in told
-        assert "942  words, 290 of them distinct" in told
+        output = run(COUNT, terminal)
+        assert "using the cluster at 172.18.1." in output
+        assert "942  words, 290 of them distinct" in output
     finally:
         os.killpg(cluster.pid, signal.SIGINT)  # as Ctrl-C in its terminal does
         cluster.communicate(timeout=COMMAND_S_MAX)

@@ -31,8 +31,8 @@ def ring_of() -> Iterator[Callable[[int], Access]]:
 @pytest.fixture(scope="session")
 def server() -> Iterator[ServerInterface]:
     """An embedded node with two workers, for jobs that leave it as it was."""
-    with ServerInterface(slots=2, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
 
 
 @pytest.fixture(scope="session")

@@ -118,9 +118,9 @@ def test_a_ring_with_certificates(
         with pytest.raises(NoNodeError, match="MR_CERTS_FOLDER"):
             ServerInterface(address, quiet=True)
         assert main(["stop", "--address", address, "--certs", str(bob)]) == 1
-        said = capsys.readouterr().err
-        assert "client bob" in said
-        assert "map-reduce stop --certs NODE_FOLDER" in said
+        output = capsys.readouterr().err
+        assert "client bob" in output
+        assert "map-reduce stop --certs NODE_FOLDER" in output
         with pytest.raises(Refused, match="only nodes can send StopNode"):
             stop_cluster(address, bob)
         assert len(cluster_status(address, bob).nodes) == 2
@@ -145,9 +145,9 @@ def test_a_node_away_from_loopback_needs_certificates(capsys: pytest.CaptureFixt
     # Not "--host 0.0.0.0", which no node may listen on with certificates either.
     for host, named in ("0.0.0.0", "ADDRESS"), ("192.0.2.1", "192.0.2.1"):
         assert main(["node", "--host", host]) == 2
-        said = capsys.readouterr().err
-        assert "map-reduce certs init" in said
-        assert f"map-reduce certs issue NAME --host {named}" in said
+        output = capsys.readouterr().err
+        assert "map-reduce certs init" in output
+        assert f"map-reduce certs issue NAME --host {named}" in output
 
 
 def test_certificates_that_cannot_be_used_are_an_error_at_the_start(tmp_path: Path) -> None:

@@ -60,12 +60,12 @@ def attackers(addresses: list[Address], marker: Path, certs: Path) -> Iterator[d
     ) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"attacking\n"
-        made: dict[str, int] = {}
+        attack_counts: dict[str, int] = {}
         try:
-            yield made
+            yield attack_counts
         finally:
             output, _ = process.communicate(b"", WAIT_S)
-            made.update(json.loads(output))
+            attack_counts.update(json.loads(output))
 
 
 def ports_of(address: Address) -> list[Address]:
@@ -95,7 +95,7 @@ def test_a_job_is_right_whatever_strangers_do(
     with LocalCluster(3, slots=1) as cluster:
         ports = [port for node in cluster.nodes for port in ports_of(node.address)]
         before = memory_mb(cluster)
-        with attackers(ports, marker, foreign) as made:
+        with attackers(ports, marker, foreign) as attack_counts:
             with ServerInterface(str(cluster.nodes[1].address), quiet=True) as server:
                 assert server.startup(list(range(ITEMS)), slow, total).result(WAIT_S) == EXPECTED
             after = memory_mb(cluster)
@@ -104,7 +104,7 @@ def test_a_job_is_right_whatever_strangers_do(
             assert grown < MEMORY_MB_MAX
     assert not marker.exists()
     assert not trap.exists(), trap.read_text()
-    assert set(made) == {attack.__name__ for attack in ATTACKS}
+    assert set(attack_counts) == {attack.__name__ for attack in ATTACKS}
 
 
 def test_the_trap_is_one(tmp_path: Path) -> None:

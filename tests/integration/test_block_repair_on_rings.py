@@ -104,9 +104,9 @@ class Ring:
         return [node for node in self.nodes if ref in node._store.refs()]
 
     def healthy(self, refs: list[BlockRef]) -> bool:
-        held = {node: set(node._store.refs()) for node in self.nodes}
+        stored = {node: set(node._store.refs()) for node in self.nodes}
         return all(
-            {node for node, those in held.items() if ref in those} == set(self.group(ref))
+            {node for node, those in stored.items() if ref in those} == set(self.group(ref))
             for ref in refs
         )
 
@@ -315,8 +315,8 @@ def test_a_full_node_serves_what_it_has_and_takes_part_again_by_itself(ring_with
     room._measure = lambda folder: measure(folder)._replace(free_bytes=0)
     late = ring.access.blocks.put("job/input/late", b"late")
     assert set(ring.holders(late)) == set(others)
-    about = ring.access.peers.request(victim.address, GetNode(), NodeStatus)
-    assert [problem.word for problem in about.problems] == ["disk"]
+    status = ring.access.peers.request(victim.address, GetNode(), NodeStatus)
+    assert [problem.word for problem in status.problems] == ["disk"]
     piece = GetPiece(before[0].name, 0, 10)
     assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
     room._measure = measure

@@ -53,6 +53,6 @@ def test_one_key_whose_values_are_larger_than_the_worker_may_be(server):
         return len(values), values[0][:7], values[-1][:7], values[123_456][:7]
 
     firsts = [first * 100_000 for first in range(10)]
-    found = server.startup(firsts, many, in_order, options=TIGHT).result()
-    assert found.pop("the key") == (1_000_000, "0000000", "0999999", "0123456")
-    assert found == {n: [n] for n in range(0, 1_000_000, 1000)}
+    results = server.startup(firsts, many, in_order, options=TIGHT).result()
+    assert results.pop("the key") == (1_000_000, "0000000", "0999999", "0123456")
+    assert results == {n: [n] for n in range(0, 1_000_000, 1000)}

@@ -40,22 +40,24 @@ RESULTS = {
 
 
 def job_with(server, results):
-    return server.startup(results, lambda key, value: [(key, value)], lambda key, one: one[0])
+    return server.startup(results, lambda key, value: [(key, value)], lambda key, values: values[0])
 
 
-def seen_by_a_job(server, held):
-    job = server.startup([0], lambda *_: [("seen", held)], lambda key, one: one[0])
+def seen_by_a_job(server, broadcast):
+    job = server.startup([0], lambda *_: [("seen", broadcast)], lambda key, values: values[0])
     return job.result(WAIT_S)["seen"]
 
 
 @pytest.mark.parametrize("name", RESULTS)
 def test_functions_get_the_results(server, name):
     job = job_with(server, RESULTS[name])
-    held = job.broadcast(WAIT_S)
+    broadcast = job.broadcast(WAIT_S)
     keys = [*RESULTS[name], "missing"]
-    found = server.startup(keys, lambda _, key: [(key, held.get(key, 7))], lambda _, one: one[0])
-    assert found.result(WAIT_S) == {**RESULTS[name], "missing": 7}
-    seen = seen_by_a_job(server, held)
+    results = server.startup(
+        keys, lambda _, key: [(key, broadcast.get(key, 7))], lambda _, values: values[0]
+    )
+    assert results.result(WAIT_S) == {**RESULTS[name], "missing": 7}
+    seen = seen_by_a_job(server, broadcast)
     assert seen == RESULTS[name]
     assert [*seen] == [*job.result()]
 
@@ -63,14 +65,14 @@ def test_functions_get_the_results(server, name):
 @pytest.mark.skipif(compiled is None, reason="only compiled code looks results up in their bytes")
 @pytest.mark.parametrize("name", ["many", "floats"])
 def test_workers_make_no_dict_to_look_plain_results_up(server, name):
-    held = job_with(server, RESULTS[name]).broadcast(WAIT_S)
+    broadcast = job_with(server, RESULTS[name]).broadcast(WAIT_S)
 
     def look_up(_, key):
-        value = held[key]
-        assert not isinstance(held._held, dict)
+        value = broadcast[key]
+        assert not isinstance(broadcast._held, dict)
         return [(key, value)]
 
-    later = server.startup([*RESULTS[name]], look_up, lambda _, one: one[0])
+    later = server.startup([*RESULTS[name]], look_up, lambda _, values: values[0])
     assert later.result(WAIT_S) == RESULTS[name]
 
 
@@ -80,9 +82,9 @@ def test_the_script_makes_no_dict_of_plain_results(server, name, monkeypatch):
     job = job_with(server, RESULTS[name])
     with monkeypatch.context() as patch:
         patch.delattr(results, "dict_in")
-        held = job.broadcast(WAIT_S)
-        assert repr(held) == f"<Broadcast of job {job.id}: {len(RESULTS[name]):,} results>"
-        later = server.startup([0], lambda *_: [("length", len(held))], reducers.sum)
+        broadcast = job.broadcast(WAIT_S)
+        assert repr(broadcast) == f"<Broadcast of job {job.id}: {len(RESULTS[name]):,} results>"
+        later = server.startup([0], lambda *_: [("length", len(broadcast))], reducers.sum)
     assert later.result(WAIT_S) == {"length": len(RESULTS[name])}
 
 
@@ -131,13 +133,13 @@ class Size:
 def test_objects_come_with_the_present_state_of_the_script(tmp_path):
     (tmp_path / "script.py").write_text(STEPS_WITH_OBJECTS)
     (tmp_path / "helpers.py").write_text(HELPERS)
-    said = subprocess.check_output([sys.executable, tmp_path / "script.py"], timeout=WAIT_S)
-    assert said == b"{0: (100, 200, 15)}\n"
+    output = subprocess.check_output([sys.executable, tmp_path / "script.py"], timeout=WAIT_S)
+    assert output == b"{0: (100, 200, 15)}\n"
 
 
 def test_methods_of_it_can_be_sent(server):
-    held = job_with(server, {"a": 1}).broadcast(WAIT_S)
-    at, get, values = held.__getitem__, held.get, held.values
+    broadcast = job_with(server, {"a": 1}).broadcast(WAIT_S)
+    at, get, values = broadcast.__getitem__, broadcast.get, broadcast.values
     job = server.startup(["a"], lambda k, key: [(k, at(key) + get(key) + sum(values()))], max_of)
     assert job.result(WAIT_S) == {0: 3}
 
@@ -160,23 +162,32 @@ def test_steps_on_a_ring(ring_of):
 
 def test_the_script_can_read_the_results_in_every_way(server, tmp_path):
     job = job_with(server, {"a": 1, "b": 2})
-    held = job.broadcast(WAIT_S)
+    broadcast = job.broadcast(WAIT_S)
     eventually(lambda: job.id not in ids(server))
-    assert job.broadcast() is held
-    assert pickle.loads(pickle.dumps(held)) == {"a": 1, "b": 2}
-    assert (held["a"], held.get("c"), "b" in held, sum(held.values())) == (1, None, True, 3)
-    assert dict(held) == dict(job.stream()) == job.result() == {"a": 1, "b": 2}
+    assert job.broadcast() is broadcast
+    assert pickle.loads(pickle.dumps(broadcast)) == {"a": 1, "b": 2}
+    assert (broadcast["a"], broadcast.get("c"), "b" in broadcast, sum(broadcast.values())) == (
+        1,
+        None,
+        True,
+        3,
+    )
+    assert dict(broadcast) == dict(job.stream()) == job.result() == {"a": 1, "b": 2}
     assert job.result() is job.result()
-    assert job_with(server, job).result(WAIT_S) == job_with(server, held).result(WAIT_S) == held
+    assert (
+        job_with(server, job).result(WAIT_S)
+        == job_with(server, broadcast).result(WAIT_S)
+        == broadcast
+    )
     [saved] = job.save(tmp_path / "out", "text")
     assert sorted(saved.read_text().splitlines()) == ["a\t1", "b\t2"]
 
 
 def test_functions_see_what_the_script_has_changed(server):
     job = job_with(server, {"a": [1]})
-    held = job.broadcast(WAIT_S)
-    held["a"].append(2)
-    assert seen_by_a_job(server, held) == {"a": [1, 2]}
+    broadcast = job.broadcast(WAIT_S)
+    broadcast["a"].append(2)
+    assert seen_by_a_job(server, broadcast) == {"a": [1, 2]}
 
 
 def test_results_that_were_fetched_are_used(server):
@@ -184,7 +195,7 @@ def test_results_that_were_fetched_are_used(server):
     assert job.result(WAIT_S) is job.broadcast()
 
 
-def test_it_fails_as_result_does(server):
+def test_broadcast_fails_as_result_does(server):
     with pytest.raises(ZeroDivisionError):
         server.startup([1], lambda *_: 1 / 0, reducers.sum).broadcast(WAIT_S)
     as_files = server.startup([1], lambda *pair: [pair], reducers.sum, save_as="text")

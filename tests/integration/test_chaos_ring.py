@@ -149,13 +149,13 @@ def test_a_ring_whose_nodes_all_died_has_its_blocks_when_they_are_back():
     with ChaosCluster(5, seed=4, keep_data=True, settings=QUICK) as cluster:
         blocks = put(cluster, 40)
         cluster.await_copies()
-        one, *others = cluster.nodes
+        first, *others = cluster.nodes
         for node in others:  # one after another, so that nobody is cut off
             cluster.kill(node)
             cluster.await_whole()
         for node in others:
             cluster.restart(node)
-        cluster.kill(one)
+        cluster.kill(first)
         cluster.await_copies()
         assert_readable(cluster, blocks)
 

@@ -30,7 +30,7 @@ def manifest_mb() -> tuple[int, int]:
     """The memory of a node on Kubernetes, and what each of its workers can use of it."""
     *_, nodes = yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text(encoding="utf-8"))
     [container] = nodes["spec"]["template"]["spec"]["containers"]
-    settings = {one["name"]: one.get("value", "") for one in container["env"]}
+    settings = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     memory = container["resources"]["limits"]["memory"]
     return int(memory.removesuffix("Gi")) << 10, int(settings["MR_WORKER_MEMORY_MB_MAX"])
 
@@ -87,11 +87,11 @@ def group() -> Iterator[Group]:
     if not sys.platform.startswith("linux"):
         pytest.skip("control groups are Linux's")
     try:
-        made = Group((manifest_mb()[0] << 20) // SCALE)
+        new_group = Group((manifest_mb()[0] << 20) // SCALE)
     except OSError as error:
         pytest.skip(f"no control group for memory can be made here: {error}")
-    yield made
-    made.close()
+    yield new_group
+    new_group.close()
 
 
 @contextlib.contextmanager
@@ -115,9 +115,9 @@ def node_in(group: Group, slots: int, **settings: str) -> Iterator[str]:
 
 
 def grows(number: int, item: Any) -> list[tuple[int, int]]:
-    held = []
+    ballast = []
     while True:
-        held.append(b"x" * (1 << 20))
+        ballast.append(b"x" * (1 << 20))
 
 
 def counted(key: int, values: list[int]) -> int:

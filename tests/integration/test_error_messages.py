@@ -264,8 +264,8 @@ def test_a_job_that_takes_longer_than_the_caller_waits(server):
 def own_server(monkeypatch):
     """A node of one's own, for jobs that end worker processes; with a short task timeout."""
     monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "1")
-    with ServerInterface(slots=1, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=1, quiet=True) as interface:
+        yield interface
 
 
 def test_a_task_that_runs_too_long(own_server):

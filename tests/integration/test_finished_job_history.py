@@ -66,13 +66,13 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
 
     capsys.readouterr()
     assert main(["jobs"]) == main(["show", done.id[:20]]) == main(["show", failed.id[:20]]) == 0
-    told = capsys.readouterr().out
-    assert "jobs ran inside scripts" in told
-    assert "lines 1" in told  # nothing of a bad record counts
-    assert "left out   1 records" in told
-    assert "invalid literal for int()" in told
-    assert f"in a debugger: map-reduce replay {failed.id[:12]} --pdb" in told
-    assert told.replace("\n", "").isprintable()
+    output = capsys.readouterr().out
+    assert "jobs ran inside scripts" in output
+    assert "lines 1" in output  # nothing of a bad record counts
+    assert "left out   1 records" in output
+    assert "invalid literal for int()" in output
+    assert f"in a debugger: map-reduce replay {failed.id[:12]} --pdb" in output
+    assert output.replace("\n", "").isprintable()
     assert main(["logs", failed.id[:20]]) == 0
     assert "ran inside a script" in capsys.readouterr().err
     assert main(["jobs", "--scripts", "--json"]) == main(["show", "--json", done.id]) == 0
@@ -95,11 +95,11 @@ def test_a_home_that_cannot_be_written_to_is_no_obstacle(
 @pytest.fixture
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing]:
     monkeypatch.setattr("map_reduce.jobs.history.NEWS_S", 0.2)
-    made = MemoryRing(3, tmp_path)
+    memory_ring = MemoryRing(3, tmp_path)
     try:
-        yield made
+        yield memory_ring
     finally:
-        made.close()
+        memory_ring.close()
 
 
 def run(ring: MemoryRing) -> str:

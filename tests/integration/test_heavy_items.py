@@ -51,8 +51,8 @@ def values_of(key: Any, values: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def three_workers() -> Iterator[ServerInterface]:
-    with ServerInterface(slots=WORKERS, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=WORKERS, quiet=True) as interface:
+        yield interface
 
 
 def as_list(folder: Path) -> Any:

@@ -55,11 +55,11 @@ def address(local_cluster: LocalCluster) -> str:
 
 @pytest.fixture
 def server(address: str) -> Iterator[ServerInterface]:
-    with ServerInterface(address, quiet=True) as made:
-        yield made
-        for job in made.jobs():
-            made.attach(job.id).release()
-        forgotten(made)
+    with ServerInterface(address, quiet=True) as interface:
+        yield interface
+        for job in interface.jobs():
+            interface.attach(job.id).release()
+        forgotten(interface)
 
 
 def forgotten(server: ServerInterface, job_id: str = "") -> None:
@@ -77,8 +77,8 @@ def command(address: str, capsys: pytest.CaptureFixture[str]) -> Command:
     def call(*arguments: object, status: int = 0) -> str:
         capsys.readouterr()
         assert main([*map(str, arguments), "--address", address]) == status
-        said = capsys.readouterr()
-        return said.err if status else said.out
+        output = capsys.readouterr()
+        return output.err if status else output.out
 
     return call
 
@@ -170,25 +170,27 @@ def test_every_state_of_a_job_is_valid_json(
     def fail(number: int, line: str) -> list[tuple[str, int]]:
         raise ValueError(line)
 
-    mine: list[str] = []  # a node may still watch a job of another test
+    own_jobs: list[str] = []  # a node may still watch a job of another test
 
     def phases() -> dict[str, str]:
         lists = (
             json.loads(command("jobs", "--json")),
             json.loads(command("status", "--json"))["jobs"],
         )
-        found = [{job["id"]: job["phase"] for job in jobs if job["id"] in mine} for jobs in lists]
+        found = [
+            {job["id"]: job["phase"] for job in jobs if job["id"] in own_jobs} for jobs in lists
+        ]
         assert found[0] == found[1]
         return found[0]
 
     namespace: dict[str, Callable[..., object]] = {}
     exec(gated(tmp_path)[0].read_text(), namespace)
     cancelled = server.startup(["a"], namespace["gated"], total)  # type: ignore[arg-type]
-    mine.append(cancelled.id)
+    own_jobs.append(cancelled.id)
     assert phases()[cancelled.id] in ("waiting", "map")
     command("cancel", cancelled.id)
     done, failed = server.startup(["a"], words, total), server.startup(["a"], fail, total)
-    mine += [done.id, failed.id]
+    own_jobs += [done.id, failed.id]
     done.wait(WAIT_S)
     while failed.state != "failed":
         threading.Event().wait(0.05)
@@ -253,12 +255,12 @@ def test_the_doctor_says_what_is_wrong_and_what_to_do(
     tmp_path.chmod(0o777)
     capsys.readouterr()
     assert main(["doctor"]) == 2
-    said = capsys.readouterr().out
-    assert f"chmod o-w {tmp_path}" in said
-    assert "map-reduce certs issue NAME --host 192.0.2.1" in said
-    assert "map-reduce cluster --nodes 3 --detach" in said
-    assert "MR_SLOT is no setting\n         do: name it MR_SLOTS" in said
-    assert "3 to fix" in said
+    output = capsys.readouterr().out
+    assert f"chmod o-w {tmp_path}" in output
+    assert "map-reduce certs issue NAME --host 192.0.2.1" in output
+    assert "map-reduce cluster --nodes 3 --detach" in output
+    assert "MR_SLOT is no setting\n         do: name it MR_SLOTS" in output
+    assert "3 to fix" in output
 
 
 def test_ctrl_c_ends_the_client_and_not_the_job(
@@ -278,11 +280,11 @@ def test_ctrl_c_ends_the_client_and_not_the_job(
         found = re.search(r"job ([0-9a-f]{64}) has begun.* map-reduce cancel ([0-9a-f]+) ", begun)
         assert found is not None
         client.send_signal(signal.SIGINT)
-        said = client.stderr.read()
+        output = client.stderr.read()
         assert client.wait(WAIT_S) == 130
-    assert "Traceback" not in said
-    assert f"job {found[2]} (gated) is still running" in said
-    assert f"map-reduce cancel {found[2]} --address {address}" in said
+    assert "Traceback" not in output
+    assert f"job {found[2]} (gated) is still running" in output
+    assert f"map-reduce cancel {found[2]} --address {address}" in output
     gate.touch()
     assert server.attach(found[1]).result(WAIT_S) == {"a": 1, "b": 1}
 

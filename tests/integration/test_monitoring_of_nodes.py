@@ -38,9 +38,9 @@ def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path)
                 ["a b", "b"], lambda n, line: [(w, 1) for w in line.split()], sum_up
             )
             assert job.result() == {"a": 1, "b": 2}
-        found = re.search(r"http://127.0.0.1:(\d+)/metrics", log.read_text())
-        assert found is not None, "it says where they are"
-        port = int(found[1])
+        match = re.search(r"http://127.0.0.1:(\d+)/metrics", log.read_text())
+        assert match is not None, "it says where they are"
+        port = int(match[1])
         assert ask(port, "/health") == (200, '{"healthy": true, "problems": []}\n')
         text = ask(port, "/metrics")[1]
         assert 'map_reduce_jobs_ended_total{state="done"} 1.0' in text

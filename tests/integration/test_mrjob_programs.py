@@ -228,10 +228,10 @@ def test_commands_of_the_shell_are_a_job(texts, capfdbinary):
 
 
 def test_flags_for_functions_are_none_for_commands(texts, capfdbinary):
-    for flags, told in (
+    for flags, expected in (
         (["--mapper", "cat", "--sort"], "--sort works only with functions"),
         ([], "add --map and"),
     ):
         status, _, errors = run_command(capfdbinary, *texts, *flags)
         assert status == 2
-        assert told in errors
+        assert expected in errors

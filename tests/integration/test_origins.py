@@ -76,11 +76,11 @@ def test_lines(
     how: dict[str, Any],
     times: Any,
 ):
-    found = server.startup(Files(*names), map_, reduce, **how).result()
+    results = server.startup(Files(*names), map_, reduce, **how).result()
     lines = [(names[0], 30_000), *((name, 2) for name in names[1:])]
-    assert found == {(name, number): times for name, count in lines for number in range(count)}
+    assert results == {(name, number): times for name, count in lines for number in range(count)}
     if how.get("sort"):
-        assert list(found) == sorted(found)
+        assert list(results) == sorted(results)
 
 
 def test_tables_and_json(server: ServerInterface, tmp_path: Path):
@@ -88,8 +88,8 @@ def test_tables_and_json(server: ServerInterface, tmp_path: Path):
     Path(table).write_text('city,note\nRome,"a\nb"\nOslo,\n')
     Path(events).write_text("1\n\n2\n")
     assert set(server.startup(Csv(table), where, reducers.sum).result()) == {(table, 1), (table, 3)}
-    found = server.startup(JsonLines(events), where, reducers.sum).result()
-    assert set(found) == {(events, 0), (events, 2)}
+    results = server.startup(JsonLines(events), where, reducers.sum).result()
+    assert set(results) == {(events, 0), (events, 2)}
 
 
 def test_items_pairs_and_results(server: ServerInterface):

@@ -149,11 +149,11 @@ def test_printed_output_can_be_redirected(capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.fixture
 def ring() -> Iterator[MemoryRing]:
-    made = MemoryRing(3)
+    memory_ring = MemoryRing(3)
     try:
-        yield made
+        yield memory_ring
     finally:
-        made.close()
+        memory_ring.close()
 
 
 def test_a_cluster_returns_printed_output_also_after_the_job_has_ended(ring: MemoryRing) -> None:
@@ -161,9 +161,9 @@ def test_a_cluster_returns_printed_output_also_after_the_job_has_ended(ring: Mem
     submitted = submit(ring.access, Job(talking, total), read_inputs(lines), 3, {})
     job = JobHandle(ring.access, submitted, "talking", show_progress=False)
     assert len(job.result(WAIT_S)) == 30
-    told = job.logs()
-    assert sorted(line.text for line in told if line.text.startswith("read")) == sorted(
+    log_lines = job.logs()
+    assert sorted(line.text for line in log_lines if line.text.startswith("read")) == sorted(
         f"read {line}" for line in lines
     )
-    assert sum(line.text.startswith("summed") for line in told) == 30
-    assert [line.time_s for line in told] == sorted(line.time_s for line in told)
+    assert sum(line.text.startswith("summed") for line in log_lines) == 30
+    assert [line.time_s for line in log_lines] == sorted(line.time_s for line in log_lines)

@@ -42,9 +42,9 @@ def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
         assert server.startup(["a"], lambda n, a: [(a, 1)], lambda k, v: sum(v)).result() == {
             "a": 1
         }
-    told = capsys.readouterr().err
-    assert "runs its own node" in told
-    assert f"names a cluster that runs Python 3.99, and this is Python {PYTHON}" in told
+    output = capsys.readouterr().err
+    assert "runs its own node" in output
+    assert f"names a cluster that runs Python 3.99, and this is Python {PYTHON}" in output
     with pytest.raises(
         ConfigError, match=r"\(the address given\).* Run this program with Python 3.99"
     ):

@@ -88,8 +88,8 @@ def test_workers_read_from_stores(
     }
     sales = Csv("s3://books/sales/*.csv", storage_options=s3.options)
     assert server.startup(sales, city, reducers.sum).result() == {"Rome": 3, "Oslo": 3}
-    told = server.explain(sales, city, reducers.sum)
-    assert SECRET not in str(told)
+    explanation = server.explain(sales, city, reducers.sum)
+    assert SECRET not in str(explanation)
     with server.dataset(sales) as kept:
         assert server.startup(kept, city, reducers.sum).result() == {"Rome": 3, "Oslo": 3}
 
@@ -172,9 +172,9 @@ def test_programs_of_mrjob_read_and_write_there(
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-    given = s3.put("programs/in.txt", b"odd even\nodd\n")
+    input_address = s3.put("programs/in.txt", b"odd even\nodd\n")
     wanted = s3.put("programs/wanted.txt", b"odd")
-    job = CountOdd([given, "--files", wanted, "--output-dir", "s3://books/programs/out"])
+    job = CountOdd([input_address, "--files", wanted, "--output-dir", "s3://books/programs/out"])
     with MRJobRunner(job, here) as runner:
         runner.run()
         assert dict(job.parse_output(runner.cat_output())) == {"odd": 2}

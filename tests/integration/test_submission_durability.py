@@ -59,12 +59,12 @@ def await_members(ring: MemoryRing) -> None:
 
 @pytest.fixture
 def ring() -> Iterator[MemoryRing]:
-    made = MemoryRing(3)
+    memory_ring = MemoryRing(3)
     try:
-        await_members(made)
-        yield made
+        await_members(memory_ring)
+        yield memory_ring
     finally:
-        made.close()
+        memory_ring.close()
 
 
 def replace_others(ring: MemoryRing) -> None:
@@ -79,7 +79,7 @@ def replace_others(ring: MemoryRing) -> None:
 
 def is_clean(ring: MemoryRing) -> bool:
     abouts = [ring.access.peers.request(node.address, GetNode(), NodeStatus) for node in ring.nodes]
-    return not any(about.blocks or about.jobs or about.watched for about in abouts)
+    return not any(status.blocks or status.jobs or status.watched for status in abouts)
 
 
 def test_a_majority_is_lost_while_the_input_is_stored(

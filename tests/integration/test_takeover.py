@@ -23,8 +23,8 @@ WAIT_S = 60
 
 @pytest.fixture
 def cluster():
-    with LocalCluster(4, slots=1) as made:
-        yield made
+    with LocalCluster(4, slots=1) as local_cluster:
+        yield local_cluster
 
 
 @contextmanager
@@ -63,7 +63,7 @@ def await_full_groups(cluster, server):
             server._access.peers.request(node.address, GetNode(), NodeStatus)
             for node in cluster.nodes
         ]
-        return all(len(about.successors) == others for about in abouts)
+        return all(len(status.successors) == others for status in abouts)
 
     eventually(are_full)
 

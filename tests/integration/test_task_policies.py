@@ -115,11 +115,11 @@ def test_records_that_end_their_process_are_left_out_one_after_another(server):
     assert handle.result(WAIT_S) == {"a": 0, "b": 4}
     assert handle.counters == {"mapped": 2}
     assert handle.skipped_total == 5
-    told = [(bad.where, bad.record, bad.error) for bad in handle.skipped]
-    assert [where for where, _, _ in told] == [f"item {n}" for n in (1, 2, 3, 5, 6)]
-    assert [record for _, record, _ in told] == [repr(items[n]) for n in (1, 2, 3, 5, 6)]
+    skipped = [(bad.where, bad.record, bad.error) for bad in handle.skipped]
+    assert [where for where, _, _ in skipped] == [f"item {n}" for n in (1, 2, 3, 5, 6)]
+    assert [record for _, record, _ in skipped] == [repr(items[n]) for n in (1, 2, 3, 5, 6)]
     for (_, _, error), says in zip(
-        told, ("status 3", "SIGSEGV", "SIGKILL", "ValueError: raise", "status 3"), strict=True
+        skipped, ("status 3", "SIGSEGV", "SIGKILL", "ValueError: raise", "status 3"), strict=True
     ):
         assert says in error
 
@@ -275,10 +275,10 @@ def test_memory_that_is_reserved_and_not_used_does_not_count(server):
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")
 def test_memory_that_grows_step_by_step_is_bounded(server):
     def growing(number, item):
-        held = []
+        ballast = []
         for _ in range(4096):
-            held.append(b"x" * (1 << 20))
-        return [(number, len(held))]
+            ballast.append(b"x" * (1 << 20))
+        return [(number, len(ballast))]
 
     with pytest.raises(MapError) as caught:
         server.startup([0], growing, sum_of, options=Options(memory_mb_max=200)).result(WAIT_S)
@@ -309,6 +309,6 @@ def test_counters_and_bad_records_outlive_the_master():
         assert handle.result(WAIT_S) == {0: 320, 1: 320, 2: 304, 4: 320}
         assert handle.counters == {"lines": 1584, "keys": 4}
         assert handle.skipped_total == 17
-        told = [(bad.where, bad.error) for bad in handle.skipped]
+        skipped = [(bad.where, bad.error) for bad in handle.skipped]
         bad = [(f"item {number}", f"ValueError: {number}") for number in range(7, 1600, 100)]
-        assert told == [*bad, ("key 3", "LookupError: 3")]
+        assert skipped == [*bad, ("key 3", "LookupError: 3")]

@@ -66,15 +66,17 @@ def test_unreadable_files_are_skipped_and_listed(
         ).result()
     job = anywhere.startup(pattern, words, total, options=Options(on_bad_record="skip:4"), **how)
     assert job.result() == {"good": 97, "line": 97}
-    told = sorted((os.path.basename(where), error) for where, _, error in job.skipped)
-    assert [name for name, _ in told] == [
+    skipped = sorted((os.path.basename(where), error) for where, _, error in job.skipped)
+    assert [name for name, _ in skipped] == [
         "40.log",
         "41.log, from line 3 on",
         "42.log",
         "4\\xff.log",
     ]
     for (_, error), says in zip(
-        told, ("link to 'nowhere'", "damaged gzip", "damaged zip", "not valid UTF-8"), strict=True
+        skipped,
+        ("link to 'nowhere'", "damaged gzip", "damaged zip", "not valid UTF-8"),
+        strict=True,
     ):
         assert says in error
 

@@ -68,9 +68,9 @@ def node(code: Path, *options: str) -> Iterator[str]:
     process = python(code, "-m", "map_reduce", "node", "--port", "0", *options)
     assert process.stdout is not None
     try:
-        said = process.stdout.readline().split()
-        assert said[2:4] == ["is", "up"], said
-        yield said[1]
+        printed = process.stdout.readline().split()
+        assert printed[2:4] == ["is", "up"], printed
+        yield printed[1]
     finally:
         process.send_signal(signal.SIGTERM)
         process.communicate(timeout=60)
@@ -82,10 +82,10 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
     for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, "4")):
         with node(there) as address:
             for command in (("node", "--join", address), ("status", "--address", address)):
-                said, status = output(here, "-m", "map_reduce", *command)
+                printed, status = output(here, "-m", "map_reduce", *command)
                 assert status == 1
-                assert f"speaks map-reduce/{theirs}" in said
-                assert "version" in said
+                assert f"speaks map-reduce/{theirs}" in printed
+                assert "version" in printed
 
 
 @pytest.mark.slow
@@ -93,10 +93,10 @@ def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: 
 def test_a_data_folder_of_0_1_0_is_taken_over(released: Path, tmp_path: Path) -> None:
     data = ("--data-folder", str(tmp_path / "data"))
     with node(released, *data) as address:
-        said, status = output(released, "-c", SUBMIT, address)
-        assert status == 0, said
+        printed, status = output(released, "-c", SUBMIT, address)
+        assert status == 0, printed
     with node(ROOT, *data) as address:
-        fetch = ("fetch", said.strip(), "--json", "--address", address)
+        fetch = ("fetch", printed.strip(), "--json", "--address", address)
         results, status = output(ROOT, "-m", "map_reduce", *fetch)
     assert (sorted(results.splitlines()), status) == (['["a", 1]', '["b", 2]'], 0)
 
@@ -130,8 +130,8 @@ def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def versions(address: str) -> list[str]:
-    said, _ = output(ROOT, "-m", "map_reduce", "status", "--json", "--address", address)
-    return sorted(each["version"] for each in json.loads(said)["nodes"])
+    printed, _ = output(ROOT, "-m", "map_reduce", "status", "--json", "--address", address)
+    return sorted(each["version"] for each in json.loads(printed)["nodes"])
 
 
 def slow(number: int, item: int) -> list[tuple[int, int]]:
@@ -163,9 +163,9 @@ def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_pa
         assert versions(new) == [VERSION, VERSION, LATER, LATER]
         jobs = []
         for code, address in ((ROOT, new), (later, old)):
-            said, status = output(code, "-c", SUBMIT, address)
-            assert status == 0, said
-            jobs.append(said.strip())
+            printed, status = output(code, "-c", SUBMIT, address)
+            assert status == 0, printed
+            jobs.append(printed.strip())
         with ServerInterface(new, quiet=True) as server:
             for number in range(NODES // 2):
                 job = server.startup(range(300), slow, total)
@@ -173,8 +173,8 @@ def test_nodes_are_upgraded_one_after_another_while_jobs_run(later: Path, tmp_pa
                 before.close()
                 start(later, number)
                 ring = ("ring", "--nodes", str(NODES), "--wait", "100", "--address", new)
-                said, status = output(ROOT, "-m", "map_reduce", *ring)
-                assert status == 0, said
+                printed, status = output(ROOT, "-m", "map_reduce", *ring)
+                assert status == 0, printed
                 assert job.result(100) == {key: sum(range(key, 300, 3)) for key in range(3)}
             for ended in jobs:
                 assert server.attach(ended).result(100) == {"a": 1, "b": 2}

@@ -43,11 +43,11 @@ def test_each_claim_prints_its_table(
 
 def test_one_seed_gives_one_table(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["churn", *["--members", "6", "--seconds", "20", "--rates", "0.1", "--seed", "4"]]
-    told = []
+    outputs = []
     for _ in range(2):
         main(flags)
-        told.append(capsys.readouterr().out)
-    assert told[0] == told[1]
+        outputs.append(capsys.readouterr().out)
+    assert outputs[0] == outputs[1]
 
 
 def test_the_path_is_without_the_asker_and_the_owner() -> None:
@@ -68,8 +68,8 @@ def test_counting_changes_no_result() -> None:
     for key in range(30):
         member = ring.rings[ring.circle.members[key].address]
         cost = Cost()
-        found = perform(count_cost(member.lookup(key_of(key)), cost), direct_transport(ring.rings))
-        assert found == perform(member.lookup(key_of(key)), direct_transport(ring.rings))
+        owners = perform(count_cost(member.lookup(key_of(key)), cost), direct_transport(ring.rings))
+        assert owners == perform(member.lookup(key_of(key)), direct_transport(ring.rings))
         assert cost.answers == ring.look_up(member.me, key_of(key))[0].answers
 
 

@@ -61,9 +61,9 @@ def test_nodes_end_by_themselves_before_a_supervisor_kills_them(nodes: dict[str,
         ("compose.yaml", r"stop_grace_period: (\d+)s"),
         ("scripts/containers.sh", r"\nSTOP_S_MAX=(\d+)"),
     ):
-        found = re.findall(setting, (root / file).read_text())
-        assert found, file
-        given_s += map(int, found)
+        matches = re.findall(setting, (root / file).read_text())
+        assert matches, file
+        given_s += map(int, matches)
     assert min(given_s) >= stop_s_max(NodeConfig()) + 3
 
 

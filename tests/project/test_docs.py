@@ -79,8 +79,8 @@ def anchors(page: Path) -> set[str]:
 
 def links(page: Path) -> list[tuple[Path, str]]:
     """The files that it links to, and the anchors there."""
-    found = LINK.findall(without_code(page.read_text(encoding="utf-8")))
-    return [((page.parent / path).resolve() if path else page, mark[1:]) for path, mark in found]
+    match = LINK.findall(without_code(page.read_text(encoding="utf-8")))
+    return [((page.parent / path).resolve() if path else page, mark[1:]) for path, mark in match]
 
 
 @each_page()
@@ -118,7 +118,7 @@ def test_the_readme_is_read_in_two_minutes():
 @each_page()
 def test_pages_say_what_is_and_not_what_was(page):
     text = without_code(page.read_text(encoding="utf-8"))
-    assert not [found[0] for found in DIARY.finditer(text)]
+    assert not [match[0] for match in DIARY.finditer(text)]
 
 
 @pytest.fixture
@@ -188,8 +188,8 @@ def test_examples_of_the_pages_for_users_run(name, folder, request):
     (folder / "page.py").write_text(script)
     done = run([sys.executable, "page.py"], folder)
     assert done.returncode == 0, done.stderr
-    wanted = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]
-    assert done.stdout.splitlines() == wanted or name == "README"  # whose result the text has
+    expected = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]
+    assert done.stdout.splitlines() == expected or name == "README"  # whose result the text has
     for command in COMMAND.findall(text):
         if command.startswith("map-reduce run"):
             python = command.replace("map-reduce", f"'{sys.executable}' -m map_reduce", 1)

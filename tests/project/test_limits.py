@@ -85,8 +85,8 @@ TRANSPORT = inspect.signature(PyroTransport).parameters
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_limit_is_that_of_the_code(what: str, numbers: list[int]) -> None:
-    said = [int(text.replace(",", "")) for text in re.findall(r"\d[\d,]*", ROWS[what])]
-    assert said[: len(numbers)] == numbers
+    documented = [int(text.replace(",", "")) for text in re.findall(r"\d[\d,]*", ROWS[what])]
+    assert documented[: len(numbers)] == numbers
 
 
 @contextmanager

@@ -39,8 +39,8 @@ def build(kind: str, source: Path, target: Path) -> Path:
         [sys.executable, "-c", code], cwd=source, capture_output=True, text=True, timeout=110
     )
     assert done.returncode == 0, done.stderr
-    (made,) = target.glob("*.whl" if kind == "wheel" else "*.tar.gz")
-    return made
+    (archive,) = target.glob("*.whl" if kind == "wheel" else "*.tar.gz")
+    return archive
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def source(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder that a source archive unpacks to."""
-    there = {file for file in clone.rglob("*") if file.is_file()}
+    cloned = {file for file in clone.rglob("*") if file.is_file()}
     folder = tmp_path_factory.mktemp("source")
     archive = build("sdist", clone, folder)
     with tarfile.open(archive) as packed:
@@ -62,7 +62,7 @@ def source(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     (unpacked,) = (path for path in folder.iterdir() if path.is_dir())
     absent = sorted(
         name
-        for name in (str(file.relative_to(clone)) for file in there)
+        for name in (str(file.relative_to(clone)) for file in cloned)
         if not name.startswith(OTHERS_DATA) and not (unpacked / name).exists()
     )
     assert absent == []

@@ -399,10 +399,10 @@ def test_an_engine_that_restarts_has_the_nodes_started_again(prepared: Path) -> 
             client.with_name("all").write_text("")
             running.write_text("")
             answers.touch()
-            said = script.stderr.read()
+            output = script.stderr.read()
         except BaseException:
             script.kill()
             raise
     assert script.returncode == 1
-    assert "the cluster 'server' has ended with the Docker engine" in said
-    assert "scripts/batch_run server COUNT" in said
+    assert "the cluster 'server' has ended with the Docker engine" in output
+    assert "scripts/batch_run server COUNT" in output

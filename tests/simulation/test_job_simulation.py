@@ -41,8 +41,8 @@ def test_the_judge_catches_mutants(name):
 def test_a_failure_names_the_command_that_repeats_it(capsys):
     name = "tell-the-end-at-once"
     assert main(["--seed", "0", "--mutant", name]) == 1
-    told = capsys.readouterr().out
-    assert f"python -m simulation.jobs --seed 0 --mutant {name} --trace" in told
+    output = capsys.readouterr().out
+    assert f"python -m simulation.jobs --seed 0 --mutant {name} --trace" in output
 
 
 def test_every_mutant_leaves_everything_as_it_was():

@@ -117,8 +117,8 @@ def test_a_failure_prints_how_to_see_it_again(
     monkeypatch.setattr(RingMember, "_list_from", mutants.UntruncatedLists._list_from)
     flags = ["--seed", "1", "--members", "4", "--seconds", "5", "--faults", "2", "--accurate"]
     assert main(flags) == 1
-    told = capsys.readouterr().out
-    again = next(line for line in told.splitlines() if "smaller:" in line)
+    output = capsys.readouterr().out
+    again = next(line for line in output.splitlines() if "smaller:" in line)
     assert main(again.split("simulation ")[1].split()) == 1
 
 
