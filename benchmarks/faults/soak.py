@@ -172,12 +172,12 @@ def run_phase(
 def thirds(looks: Sequence[tuple[float, float, int]]) -> list[tuple[float, int]]:
     """Return the largest memory and the number of new log lines in each third of the time."""
     length_s = looks[-1][0] / 3
-    averages = []
+    per_third = []
     for third in range(3):
         begin_s, end_s = third * length_s, (third + 1) * length_s
         part = [sample for sample in looks if begin_s <= sample[0] <= end_s]
-        averages.append((max(size for _, size, _ in part), part[-1][2] - part[0][2]))
-    return averages
+        per_third.append((max(size for _, size, _ in part), part[-1][2] - part[0][2]))
+    return per_third
 
 
 def print_outcomes(name: str, part: Mapping[str, Any]) -> bool:
@@ -234,10 +234,10 @@ def main() -> int:
         part = run_phase(ROOT, env, [*alike, *phase_options], left)
     is_well = print_outcomes("this version", part) and is_well
     print(f"certificates renewed {certificates.renewals} times")
-    averages = thirds(part["looks"])
-    summary = "; ".join(f"{size:.1f} MiB, {lines} lines" for size, lines in averages)
+    per_third = thirds(part["looks"])
+    summary = "; ".join(f"{size:.1f} MiB, {lines} lines" for size, lines in per_third)
     print(f"largest node and new lines of the log in each third of the time: {summary}")
-    (memory, lines), _, (memory_now, lines_now) = averages
+    (memory, lines), _, (memory_now, lines_now) = per_third
     grows = memory_now > GROWTH_MAX * memory or lines_now > max(100, 2 * lines)
     return 0 if is_well and not grows else 1
 

@@ -355,7 +355,7 @@ class CheckedScheduler(JobScheduler):
 
     def handle(self, event: Event, now_s: float) -> tuple[Effect, ...]:
         if self._check is None:
-            self._check = SchedulerCheck(self, _found(event))
+            self._check = SchedulerCheck(self, _initial_ledger(event))
         try:
             if isinstance(event, Committed) and self._batch is not None:
                 self._check.written(self._batch)
@@ -368,7 +368,7 @@ class CheckedScheduler(JobScheduler):
         return effects
 
 
-def _found(event: Event) -> WrittenLedger:
+def _initial_ledger(event: Event) -> WrittenLedger:
     """Return the ledger with which a master begins."""
     ledger = WrittenLedger()
     if isinstance(event, TakenOver):

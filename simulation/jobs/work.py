@@ -42,7 +42,7 @@ RECORDS = 10
 """Records in a split of :class:`MadeUpWork`."""
 
 
-def sizes_of(split: int, partitions: int, records: range) -> tuple[int, ...]:
+def partition_sizes(split: int, partitions: int, records: range) -> tuple[int, ...]:
     """Return the sizes of a map's output for some records of a split; some partitions are empty."""
     each = len(records) * 100
     return tuple((split * 7 + partition * 3) % 4 * each for partition in range(partitions))
@@ -58,7 +58,7 @@ def _split_of(name: str) -> int:
 
 
 class MadeUpWork:
-    """See the module's docstring."""
+    """Produces the outcomes of attempts without running functions, and checks the result."""
 
     def __init__(self) -> None:
         self._splits = self._partitions = 0
@@ -83,7 +83,7 @@ class MadeUpWork:
             name = names.map_output(attempt)
             end = RECORDS if work.last is None else work.last
             self._records[name] = records = range(work.first, end)
-            sizes = sizes_of(attempt.task, work.partitions, records)
+            sizes = partition_sizes(attempt.task, work.partitions, records)
             if self._mixed and not work.again and attempt.task % 3 > 0:
                 self._useless.add(name)
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
@@ -116,7 +116,7 @@ class MadeUpWork:
         for split, first, last, partition in (piece for part in contents for piece in part):
             mapped.setdefault((split, partition), []).extend(range(first, last))
         for split in range(self._splits):
-            for partition, size in enumerate(sizes_of(split, self._partitions, range(1))):
+            for partition, size in enumerate(partition_sizes(split, self._partitions, range(1))):
                 records = mapped.get((split, partition), [])
                 if (size or records) and records != [*range(RECORDS)]:
                     return f"partition {partition} has the records {records} of split {split}"

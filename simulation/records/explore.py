@@ -59,7 +59,7 @@ def change_members(*numbers: int) -> Call:
     return lambda proposer, record: proposer.reconfigure(record, _replicas(numbers))
 
 
-def knowing(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
+def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
     """Call with a hint, right or wrong: an epoch, and the replicas to ask first."""
 
     def asked(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
@@ -89,7 +89,7 @@ SCENARIOS = {
     "late-writes": Scenario(3, (1, 2, 3), ((write(b"a"),), (write(b"b"),)), late=1),
     "one-of-three-replaced": Scenario(3, (1, 2), ((change_members(2, 3),), (write(b"b"),))),
     "the-only-one-replaced": Scenario(
-        2, (1,), ((change_members(2), knowing(2, (2,), write(b"a"))), (write(b"b"), write(b"c")))
+        2, (1,), ((change_members(2), with_hint(2, (2,), write(b"a"))), (write(b"b"), write(b"c")))
     ),
     "the-only-one-replaced-in-two-goes": Scenario(
         2,
@@ -97,8 +97,8 @@ SCENARIOS = {
         (
             (
                 change_members(2),
-                knowing(1, (2,), change_members(2)),
-                knowing(2, (2,), write(b"a")),
+                with_hint(1, (2,), change_members(2)),
+                with_hint(2, (2,), write(b"a")),
             ),
             (write(b"b"), write(b"c")),
         ),
@@ -107,7 +107,7 @@ SCENARIOS = {
 """The names for the command line."""
 
 
-class Paused(NamedTuple):
+class PendingRequests(NamedTuple):
     """The requests that a proposer waits for, by place; None if all its calls have ended."""
 
     requests: dict[int, Message] | None
@@ -139,7 +139,7 @@ class Explored:
 
 
 class Explorer:
-    """Args: kind: of the proposers, to try a protocol without one of its rules."""
+    """Searches all states of a scenario. ``kind`` is the class of its proposers, or a mutant."""
 
     def __init__(self, scenario: Scenario, kind: type[Proposer] = Proposer) -> None:
         self._scenario = scenario
@@ -149,7 +149,7 @@ class Explorer:
         self.record = Birth(b"explored", b"", _replicas(scenario.born)).record()
         self._histories: list[tuple[int, Replies] | None] = [None]
         self._numbers: dict[Hashable, int] = {}
-        self._paused: dict[tuple[int, int], Paused] = {}
+        self._paused: dict[tuple[int, int], PendingRequests] = {}
         self._judged: dict[Votes, str | None] = {}
 
     def explore(self, depth_max: int, states_max: int = 10_000_000) -> Explored:
@@ -189,7 +189,7 @@ class Explorer:
                     new, reply = self._deliver(state, place, request)
                     got = tuple(sorted([*replies, (place, reply)], key=lambda item: item[0]))
                     yield new._replace(replies=_with(new.replies, number, got))
-            yield self._go_on(state, number, requests)
+            yield self._advance(state, number, requests)
         for place, request in state.late:
             new, _ = self._deliver(state, place, request)
             yield new._replace(late=state.late - {(place, request)})
@@ -204,7 +204,7 @@ class Explorer:
         held = _with(state.held, place, acceptor.held(self.record.name))
         return state._replace(held=held, votes=votes), reply.message
 
-    def _go_on(self, state: State, number: int, requests: dict[int, Message]) -> State:
+    def _advance(self, state: State, number: int, requests: dict[int, Message]) -> State:
         replies = state.replies[number]
         history = self._number_of(state.histories[number], replies)
         late = state.late
@@ -226,7 +226,7 @@ class Explorer:
             self._histories.append((before, by_replica))
         return self._numbers[key]
 
-    def _wait(self, number: int, history: int) -> Paused:
+    def _wait(self, number: int, history: int) -> PendingRequests:
         """A proposer's requests after all it has received, found by one replay."""
         key = number, history
         if key not in self._paused:
@@ -237,7 +237,7 @@ class Explorer:
             self._paused[key] = self._replay(number, sent[::-1])
         return self._paused[key]
 
-    def _replay(self, number: int, sent: list[Replies]) -> Paused:
+    def _replay(self, number: int, sent: list[Replies]) -> PendingRequests:
         me = Member(Address(f"p{number}", 1), 1)
         proposer = self._kind(me, attempts_max=1)
         calls = self._all_calls(proposer, self._scenario.calls[number])
@@ -246,8 +246,8 @@ class Explorer:
             for replies in sent:
                 wanted = _next_ask(calls, dict(replies))
         except StopIteration:
-            return Paused(None)
-        return Paused({self._places[r]: message for r, message in wanted.messages.items()})
+            return PendingRequests(None)
+        return PendingRequests({self._places[r]: message for r, message in wanted.messages.items()})
 
     def _all_calls(self, proposer: Proposer, calls: tuple[Call, ...]) -> RecordProcedure[None]:
         for call in calls:

@@ -13,7 +13,13 @@ import dataclasses
 from array import array
 from dataclasses import dataclass
 
-from simulation.ring.small_ring import HEALING_ROUNDS_MAX, Label, Small, SmallRing, SmallRingStep
+from simulation.ring.small_ring import (
+    HEALING_ROUNDS_MAX,
+    Label,
+    SmallRing,
+    SmallRingStep,
+    SmallState,
+)
 
 
 @dataclass
@@ -31,12 +37,12 @@ def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Explo
     """Search breadth first until all states are seen, one is wrong, or ``states_max`` are seen."""
     findings = Exploration()
     start = ring.start()
-    numbers: dict[Small, int] = {start: 0}  # in the order of discovery
+    numbers: dict[SmallState, int] = {start: 0}  # in the order of discovery
     parents = _SearchTree()
-    heals: set[Small] = set()
+    heals: set[SmallState] = set()
     frontier = [start]
     while frontier and len(numbers) < states_max:
-        following: list[Small] = []
+        following: list[SmallState] = []
         for state in frontier:
             wrong = ring.wrong_in(state)
             if healing and not wrong and not ring.heals(state, heals):

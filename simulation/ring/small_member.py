@@ -24,7 +24,7 @@ Stabilize = Generator[Ask, Message, None]
 NOBODY: frozenset[Member] = frozenset()
 
 
-class Asking(PerfectDetector):
+class TimeoutDetector(PerfectDetector):
     """A failure detector that learns of a death only by an unanswered request.
 
     In a small ring, only dead members do not answer, so it is never wrong, but can know it late:
@@ -52,7 +52,7 @@ class MemberEvent:
 
 
 @dataclass(frozen=True)
-class Local:
+class MemberValue:
     """One live member: its place when its stabilize began (or now), and all events since."""
 
     predecessor: Member
@@ -71,12 +71,13 @@ class Local:
         return repr((self.now, view, self.frames, sorted(self.knows)))
 
 
-class Reruns:
+class MemberReplayer:
     """Turns values into members, and members into values.
 
     Args:
         kind: the class of the members; a mutant to remove a rule.
-        by_asking: members learn of deaths by asking (:class:`Asking`). Otherwise they know them.
+        by_asking: members learn of deaths by asking (:class:`TimeoutDetector`). Otherwise they know
+            them.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class Reruns:
     ) -> RingMember:
         """A member that is in no ring yet."""
         self._dead = dead
-        asking = Asking()
+        asking = TimeoutDetector()
         asking.silent.update(knows)
         return self._kind(
             me,
@@ -101,21 +102,23 @@ class Reruns:
             detector=asking if self._by_asking else OracleDetector(lambda m: m not in self._dead),
         )
 
-    def answer(self, local: Local, message: Message, dead: frozenset[Member]) -> Message | None:
+    def answer(
+        self, local: MemberValue, message: Message, dead: frozenset[Member]
+    ) -> Message | None:
         """The member's answer to a request that changes nothing."""
         member, stabilize = self._rerun(local, dead)
         reply = member.handle(message)
         del stabilize  # not earlier: an unreferenced generator ends and is not busy
         return reply
 
-    def after(self, local: Local, event: MemberEvent) -> Local:
+    def after(self, local: MemberValue, event: MemberEvent) -> MemberValue:
         """The member after one more event."""
         member, stabilize = self._rerun(local, event.dead)
         self._dead = event.dead | event.doubted
-        stabilize, ask = _happen(member, stabilize, event)
+        stabilize, ask = _apply_event(member, stabilize, event)
         if stabilize is None:
             return at_rest(member)
-        return Local(
+        return MemberValue(
             local.predecessor,
             local.successors,
             local.view,
@@ -124,10 +127,12 @@ class Reruns:
             ask or local.ask,
             (member.acquaintances.view(), *_frames(stabilize)),
             local.knew,
-            _knows(member),
+            _known_deaths(member),
         )
 
-    def _rerun(self, local: Local, dead: frozenset[Member]) -> tuple[RingMember, Stabilize | None]:
+    def _rerun(
+        self, local: MemberValue, dead: frozenset[Member]
+    ) -> tuple[RingMember, Stabilize | None]:
         member = self.new(local.now.member, dead, local.knew)
         member.standing = Standing.MEMBER
         member.predecessor = local.predecessor
@@ -136,24 +141,28 @@ class Reruns:
         stabilize: Stabilize | None = None
         for event in local.log:
             self._dead = event.dead | event.doubted
-            stabilize = _happen(member, stabilize, event)[0]
+            stabilize = _apply_event(member, stabilize, event)[0]
         self._dead = dead
         return member, stabilize
 
 
-def at_rest(member: RingMember) -> Local:
+def at_rest(member: RingMember) -> MemberValue:
     """A joined member without a running stabilize."""
-    now, knows = state_of(member), _knows(member)
+    now, knows = state_of(member), _known_deaths(member)
     assert now.predecessor is not None
     view = member.acquaintances.view()
-    return Local(now.predecessor, now.successors, view, now, knew=knows, knows=knows)
+    return MemberValue(now.predecessor, now.successors, view, now, knew=knows, knows=knows)
 
 
-def _knows(member: RingMember) -> frozenset[Member]:
-    return frozenset(member.detector.silent) if isinstance(member.detector, Asking) else NOBODY
+def _known_deaths(member: RingMember) -> frozenset[Member]:
+    return (
+        frozenset(member.detector.silent)
+        if isinstance(member.detector, TimeoutDetector)
+        else NOBODY
+    )
 
 
-def _happen(
+def _apply_event(
     member: RingMember, stabilize: Stabilize | None, event: MemberEvent
 ) -> tuple[Stabilize | None, Ask | None]:
     """Apply an event; return the stabilize if it still runs, and its next request, if any."""

@@ -35,9 +35,9 @@ from map_reduce.ring.member import RingMember
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from simulation.ring.judge import has_live_successor
-from simulation.ring.small_member import Local, MemberEvent, Reruns, at_rest
+from simulation.ring.small_member import MemberEvent, MemberReplayer, MemberValue, at_rest
 
-Small = tuple[int, ...]
+SmallState = tuple[int, ...]
 """A state of a small ring: for each member OUTSIDE, DEAD, or the number of its ``_Live``."""
 
 OUTSIDE, DEAD = -1, -2
@@ -57,7 +57,7 @@ class SmallRingStep(IntEnum):
     PINGS = 6
 
 
-TOLD = {
+STEP_DESCRIPTIONS = {
     SmallRingStep.BEGINS: "begins to stabilize",
     SmallRingStep.DROPS_WRONGLY: "wrongly drops",
     SmallRingStep.GOES_ON: "goes on",
@@ -73,7 +73,7 @@ Label = tuple[SmallRingStep, int]
 T = TypeVar("T")
 
 
-class _Catalogue(Generic[T]):
+class _InternTable(Generic[T]):
     """Numbers for values; equal keys have equal numbers."""
 
     def __init__(self) -> None:
@@ -127,7 +127,7 @@ class SmallRing:
         kind: type[RingMember] = RingMember,
     ) -> None:
         if by_asking and wrong_drops:
-            raise ValueError("who is never wrong drops nobody wrongly")
+            raise ValueError("by_asking is never wrong, so it excludes wrong_drops")
         self._members = tuple(Member(address, 1) for address in places)
         self._index = {member.address: i for i, member in enumerate(self._members)}
         self._successors_max = successors_max
@@ -136,23 +136,23 @@ class SmallRing:
         self._late_replies = late_replies
         self._settled = settled
         self._by_asking = by_asking
-        self._reruns = Reruns(kind, successors_max, by_asking=by_asking)
-        self._locals: _Catalogue[Local] = _Catalogue()
-        self._places: _Catalogue[Neighbours] = _Catalogue()
-        self._views: _Catalogue[tuple[Member, ...]] = _Catalogue()
-        self._known: _Catalogue[frozenset[Member]] = _Catalogue()
-        self._messages: _Catalogue[Message | _Unanswered] = _Catalogue()
-        self._lives: _Catalogue[_Live] = _Catalogue()
+        self._replayer = MemberReplayer(kind, successors_max, by_asking=by_asking)
+        self._locals: _InternTable[MemberValue] = _InternTable()
+        self._places: _InternTable[Neighbours] = _InternTable()
+        self._views: _InternTable[tuple[Member, ...]] = _InternTable()
+        self._known: _InternTable[frozenset[Member]] = _InternTable()
+        self._messages: _InternTable[Message | _Unanswered] = _InternTable()
+        self._lives: _InternTable[_Live] = _InternTable()
         self._begun: dict[tuple[int, int, bool], int] = {}
         self._replied: dict[tuple[int, int, int], int] = {}
         self._answered: dict[tuple[int, int, int, int, bool], tuple[int, int]] = {}
-        self._after_told: dict[tuple[int, MemberEvent], int] = {}
-        self._joined: dict[tuple[Small, int], int] = {}
-        self._spares: dict[tuple[Small, int], bool] = {}
-        self._wrong: dict[Small, list[str]] = {}
-        self._ideal: dict[Small, bool] = {}
+        self._after_events: dict[tuple[int, MemberEvent], int] = {}
+        self._joined: dict[tuple[SmallState, int], int] = {}
+        self._spares: dict[tuple[SmallState, int], bool] = {}
+        self._wrong: dict[SmallState, list[str]] = {}
+        self._ideal: dict[SmallState, bool] = {}
 
-    def start(self) -> Small:
+    def start(self) -> SmallState:
         """One member alone, or, if settled, all members in the ideal ring."""
         members = self._members if self._settled else self._members[:1]
         state = [OUTSIDE] * len(self._members)
@@ -161,18 +161,18 @@ class SmallRing:
             successors = others[: self._successors_max] or (member,)
             predecessor = others[-1] if others else member
             now = Neighbours(member, predecessor, successors)
-            state[i] = self._enrol(Local(predecessor, successors, others, now))
+            state[i] = self._intern(MemberValue(predecessor, successors, others, now))
         return tuple(state)
 
     def in_words(self, label: Label) -> str:
         step, i = label
-        return f"{self._members[i].address.host} {TOLD[step]}"
+        return f"{self._members[i].address.host} {STEP_DESCRIPTIONS[step]}"
 
-    def ring(self, state: Small) -> RingStates:
+    def ring(self, state: SmallState) -> RingStates:
         """The places of the live members."""
         return ring_of([self._places.values[p] for p in self._shape(state) if p >= 0])
 
-    def wrong_in(self, state: Small) -> list[str]:
+    def wrong_in(self, state: SmallState) -> list[str]:
         """The broken invariants. After a wrong drop, only healing is guaranteed."""
         if self._wrong_drops:
             return []
@@ -183,9 +183,9 @@ class SmallRing:
             known = self._wrong[shape] = broken(ring) + lost
         return known
 
-    def heals(self, state: Small, known: set[Small]) -> bool:
+    def heals(self, state: SmallState, known: set[SmallState]) -> bool:
         """Whether rounds without faults make the ring ideal; adds such states to ``known``."""
-        passed: list[Small] = []
+        passed: list[SmallState] = []
         for _ in range(HEALING_ROUNDS_MAX):
             if state in known or self._is_ideal(state):
                 known.update(passed, [state])
@@ -199,18 +199,18 @@ class SmallRing:
                     state = self._finished(self._begin(state, i), i)
         return False
 
-    def _is_ideal(self, state: Small) -> bool:
+    def _is_ideal(self, state: SmallState) -> bool:
         shape = self._shape(state)
         if (known := self._ideal.get(shape)) is None:
             known = self._ideal[shape] = is_ideal(self.ring(state), self._successors_max)
         return known
 
-    def _shape(self, state: Small) -> Small:
+    def _shape(self, state: SmallState) -> SmallState:
         """The number of each member's place."""
         lives = self._lives.values
         return tuple([lives[n].place if n >= 0 else n for n in state])
 
-    def steps(self, state: Small) -> Iterator[tuple[Label, Small]]:
+    def steps(self, state: SmallState) -> Iterator[tuple[Label, SmallState]]:
         """All possible next steps, and the state after each."""
         for i, number in enumerate(state):
             if number == OUTSIDE:
@@ -225,15 +225,15 @@ class SmallRing:
                 if self._wrong_drops and live.has_choice:
                     yield (SmallRingStep.DROPS_WRONGLY, i), self._begin(state, i, wrongly=True)
             else:
-                yield (SmallRingStep.GOES_ON, i), self._go_on(state, i)
+                yield (SmallRingStep.GOES_ON, i), self._advance(state, i)
                 if self._wrong_drops and live.notifies:
-                    yield (SmallRingStep.GOES_ON_DOUBTED, i), self._go_on(state, i, doubted=True)
+                    yield (SmallRingStep.GOES_ON_DOUBTED, i), self._advance(state, i, doubted=True)
             if self._learns_by_ping(state, i):
                 yield (SmallRingStep.PINGS, i), self._ping(state, i)
             if self._crashes and self._may_crash(state, i):
                 yield (SmallRingStep.CRASHES, i), _with(state, i, DEAD)
 
-    def _learns_by_ping(self, state: Small, i: int) -> bool:
+    def _learns_by_ping(self, state: SmallState, i: int) -> bool:
         if not self._by_asking:
             return False
         local = self._local(state[i])
@@ -242,11 +242,11 @@ class SmallRing:
             return False
         return state[self._index[before.address]] == DEAD
 
-    def _ping(self, state: Small, i: int) -> Small:
-        after = self._told(state[i], MemberEvent("ping", None, self._dead(state)))
+    def _ping(self, state: SmallState, i: int) -> SmallState:
+        after = self._after_event(state[i], MemberEvent("ping", None, self._dead(state)))
         return _with(state, i, after)
 
-    def _may_crash(self, state: Small, victim: int) -> bool:
+    def _may_crash(self, state: SmallState, victim: int) -> bool:
         lives = self._lives.values
         shape = tuple([(lives[n].place, lives[n].reply) if n >= 0 else (n, n) for n in state])
         flat = tuple([part for pair in shape for part in pair])
@@ -254,7 +254,7 @@ class SmallRing:
             known = self._spares[flat, victim] = self._spares_all(_with(state, victim, DEAD))
         return known
 
-    def _spares_all(self, rest: Small) -> bool:
+    def _spares_all(self, rest: SmallState) -> bool:
         ring = self.ring(rest)
         if not ring or not principals(ring):
             return False
@@ -267,26 +267,26 @@ class SmallRing:
                 lists.append((self._members[i], chain))
         return all(has_live_successor(owner, chain, ring) for owner, chain in lists)
 
-    def _begin(self, state: Small, i: int, wrongly: bool = False) -> Small:
+    def _begin(self, state: SmallState, i: int, wrongly: bool = False) -> SmallState:
         key = (state[i], _dead_bits(state), wrongly)
         if (after := self._begun.get(key)) is None:
             local = self._local(state[i])
             doubted = {local.successors[0]} if wrongly else set()
             event = MemberEvent("begin", None, self._dead(state), frozenset(doubted))
-            after = self._begun[key] = self._enrol(self._reruns.after(local, event))
+            after = self._begun[key] = self._intern(self._replayer.after(local, event))
         state = _with(state, i, after)
-        return state if wrongly else self._go_on(state, i)
+        return state if wrongly else self._advance(state, i)
 
-    def _go_on(self, state: Small, i: int, doubted: bool = False) -> Small:
+    def _advance(self, state: SmallState, i: int, doubted: bool = False) -> SmallState:
         """Send the current request, and take the answer, up to the next request."""
         live = self._lives.values[state[i]]
         if live.asks < 0:
             return state
         reply = live.reply
         if reply < 0:
-            requests = live.asks
-            peer, reply = self._answer(state, i, requests, doubted)
-            state = _with(state, requests, peer)
+            peer_index = live.asks
+            peer, reply = self._answer(state, i, peer_index, doubted)
+            state = _with(state, peer_index, peer)
             if self._late_replies and self._messages.values[reply] != _Unanswered():
                 return _with(state, i, self._awaiting(state[i], reply))
         key = (state[i], reply, _dead_bits(state))
@@ -294,17 +294,17 @@ class SmallRing:
             message = self._messages.values[reply]
             received = None if isinstance(message, _Unanswered) else message
             event = MemberEvent("reply", received, self._dead(state))
-            after = self._enrol(self._reruns.after(self._local(state[i]), event))
+            after = self._intern(self._replayer.after(self._local(state[i]), event))
             self._replied[key] = after
         return _with(state, i, after)
 
-    def _finished(self, state: Small, i: int) -> Small:
+    def _finished(self, state: SmallState, i: int) -> SmallState:
         """Continue until the member is at rest."""
         while state[i] >= 0 and self._lives.values[state[i]].asks >= 0:
-            state = self._go_on(state, i)
+            state = self._advance(state, i)
         return state
 
-    def _answer(self, state: Small, asker: int, peer: int, doubted: bool) -> tuple[int, int]:
+    def _answer(self, state: SmallState, asker: int, peer: int, doubted: bool) -> tuple[int, int]:
         """The peer after its answer, and the number of the answer."""
         key = (state[asker], peer, state[peer], _dead_bits(state), doubted)
         if (known := self._answered.get(key)) is None:
@@ -313,38 +313,38 @@ class SmallRing:
             known = self._answered[key] = self._answer_to(state, ask, doubted)
         return known
 
-    def _answer_to(self, state: Small, ask: Ask, doubted: bool = False) -> tuple[int, int]:
+    def _answer_to(self, state: SmallState, ask: Ask, doubted: bool = False) -> tuple[int, int]:
         peer = self._index[ask.address]
         dead = self._dead(state)
         number = state[peer]
         if number == DEAD:
             return number, self._messages.number(None, _Unanswered())
         if number == OUTSIDE:
-            reply = self._reruns.new(self._members[peer], dead).handle(ask.message)
+            reply = self._replayer.new(self._members[peer], dead).handle(ask.message)
         elif isinstance(ask.message, Notify):
             local = self._local(number)
             doubts = {local.now.predecessor} if doubted and local.now.predecessor else set()
             event = MemberEvent(
                 "handle", ask.message, dead, frozenset(doubts - {self._members[peer]})
             )
-            number, reply = self._told(number, event), Done()
+            number, reply = self._after_event(number, event), Done()
         else:
-            reply = self._reruns.answer(self._local(number), ask.message, dead)
+            reply = self._replayer.answer(self._local(number), ask.message, dead)
         if reply is None:
             return number, self._messages.number(None, _Unanswered())
         return number, self._messages.number(reply, reply)
 
-    def _told(self, number: int, event: MemberEvent) -> int:
+    def _after_event(self, number: int, event: MemberEvent) -> int:
         """A member after an event that is no answer; an answer on its way to it stays so."""
         key = (number, event)
-        if (known := self._after_told.get(key)) is None:
-            after = self._enrol(self._reruns.after(self._local(number), event))
+        if (known := self._after_events.get(key)) is None:
+            after = self._intern(self._replayer.after(self._local(number), event))
             reply = self._lives.values[number].reply
             known = after if reply < 0 else self._awaiting(after, reply)
-            self._after_told[key] = known
+            self._after_events[key] = known
         return known
 
-    def _join(self, state: Small, joiner: int) -> int:
+    def _join(self, state: SmallState, joiner: int) -> int:
         """The joiner's number once it has joined; OUTSIDE if it cannot."""
         lives = self._lives.values
         seen = [
@@ -358,7 +358,7 @@ class SmallRing:
             known = self._joined[key] = self._perform_join(state, joiner)
         return known
 
-    def _perform_join(self, state: Small, joiner: int) -> int:
+    def _perform_join(self, state: SmallState, joiner: int) -> int:
         def ask(question: Ask) -> Message:
             after, reply = self._answer_to(state, question)
             assert after == state[self._index[question.address]], "a join changes nobody else"
@@ -367,15 +367,15 @@ class SmallRing:
                 raise Unreachable(f"{question.address} does not answer")
             return message
 
-        member = self._reruns.new(self._members[joiner], self._dead(state))
+        member = self._replayer.new(self._members[joiner], self._dead(state))
         seeds = [m.address for m, n in zip(self._members, state, strict=True) if n >= 0][:1]
         try:
             perform(member.join(seeds), ask)
         except ClusterError:
             return OUTSIDE
-        return self._enrol(at_rest(member))
+        return self._intern(at_rest(member))
 
-    def _enrol(self, local: Local) -> int:
+    def _intern(self, local: MemberValue) -> int:
         number = self._locals.number(local.key(), local)
         local = self._locals.values[number]
         view = local.view if not local.log else local.frames[0]
@@ -395,18 +395,18 @@ class SmallRing:
         late = dataclasses.replace(live, reply=reply)
         return self._lives.number(late, late)
 
-    def _local(self, number: int) -> Local:
+    def _local(self, number: int) -> MemberValue:
         return self._locals.values[self._lives.values[number].local]
 
-    def _dead(self, state: Small) -> frozenset[Member]:
+    def _dead(self, state: SmallState) -> frozenset[Member]:
         return frozenset(m for m, n in zip(self._members, state, strict=True) if n == DEAD)
 
 
-def _with(state: Small, i: int, number: int) -> Small:
+def _with(state: SmallState, i: int, number: int) -> SmallState:
     return (*state[:i], number, *state[i + 1 :])
 
 
-def _dead_bits(state: Small) -> int:
+def _dead_bits(state: SmallState) -> int:
     bits = 0
     for i, number in enumerate(state):
         if number == DEAD:

@@ -7,7 +7,7 @@ import pytest
 from map_reduce.ring.member import RingMember
 from simulation.ring import mutants
 from simulation.ring.explore import explore
-from simulation.ring.small_ring import Small, SmallRing
+from simulation.ring.small_ring import SmallRing, SmallState
 from simulation.ring.world import in_ring_order
 
 
@@ -87,11 +87,11 @@ def test_a_violation_comes_with_the_steps_that_lead_to_it() -> None:
     assert ring.wrong_in(state) != []
 
 
-def after(ring: SmallRing, state: Small, told: str) -> Small:
+def after(ring: SmallRing, state: SmallState, told: str) -> SmallState:
     return {ring.in_words(label): found for label, found in ring.steps(state)}[told]
 
 
-def double_loop(kind: type[RingMember]) -> tuple[SmallRing, Small]:
+def double_loop(kind: type[RingMember]) -> tuple[SmallRing, SmallState]:
     """Everybody drops its live successor, which takes the one before for dead: a c a, b d b."""
     ring = SmallRing(in_ring_order(4), 2, wrong_drops=True, crashes=False, settled=True, kind=kind)
     state = ring.start()
