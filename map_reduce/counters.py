@@ -1,5 +1,6 @@
-"""What map and reduce can do besides returning results: count, ask where a record comes from, and
-start anew for each task.
+"""Gives user functions access to the task that runs them.
+
+**Counters** count events across all tasks of a job:
 
 >>> from map_reduce import counter, origin
 >>> def parse(number, line):
@@ -20,85 +21,43 @@ counts, for example in a test:
 >>> counted
 {'words': 3, 'lines without a count': 1}
 
-The origin of a record costs nothing for jobs that do not ask: nothing is stored for each record,
-and a call looks up the present one.
+**The origin** of a record costs nothing for jobs that do not ask: nothing is stored for each
+record, and a call looks up the present one.
 
 >>> def link(line_number, line):
 ...     return [(line, origin().file)]
 
-**Functions for whole tasks** (:class:`PerTask`) start anew for each task, and are told when it
-ends. A program in the style of Hadoop can add up values in memory and return them at the end of a
+**Functions for whole tasks** (:class:`PerTask`) start anew for each task, and have a hook for its
+end. A program in the style of Hadoop can add up values in memory and return them at the end of a
 task, or pass the task's lines to a command. A function of one record cannot do that.
 ``map_reduce/mrjob`` runs such programs with these classes as map and reduce functions.
 
 The scheduler decides how records and keys are divided into tasks, so the result can differ from
 that of a sequential run if it depends on this division.
+
+Pickles of jobs name the functions and classes of this module, so they all stay in it.
 """
 
 from __future__ import annotations
 
 import operator
-import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from map_reduce.errors import CounterError, MapReduceError, UserCodeError, shown
+from map_reduce.errors import CounterError, UserCodeError, shown
 from map_reduce.messages.work import COUNT_MAX, COUNTERS_MAX
+from map_reduce.util.attempt_local import AttemptLocal
 
 NAME_CHARACTERS_MAX = 100
+
 
 STRAY_QUOTES = "parts of CSV files with stray quotes"
 """The counter by which readers of CSV make the client warn."""
 
-T = TypeVar("T")
 
-
-class _ByThread(Generic[T]):
-    """A value for each thread that runs an attempt.
-
-    A worker process has one such thread, and the threads that user code starts share its value. If
-    attempts run in several threads of one process, other threads have none.
-    """
-
-    def __init__(self, unclear: Callable[[], MapReduceError]) -> None:
-        self.lock = threading.Lock()
-        self._values: dict[int, T] = {}
-        self._unclear = unclear
-
-    def find(self) -> T | None:
-        """Return the value of this thread; None outside of attempts. The caller holds the lock.
-
-        Raises:
-            MapReduceError: as ``unclear`` says: the thread can belong to several attempts.
-        """
-        found = self._values.get(threading.get_ident())
-        if found is None and self._values:
-            if len(self._values) > 1:
-                raise self._unclear()
-            (found,) = self._values.values()
-        return found
-
-    @contextmanager
-    def holding(self, value: T) -> Iterator[T]:
-        """Give this thread, and the threads that it has started, the value."""
-        me = threading.get_ident()
-        with self.lock:
-            outer = self._values.get(me)
-            self._values[me] = value
-        try:
-            yield value
-        finally:
-            with self.lock:
-                if outer is None:
-                    del self._values[me]
-                else:
-                    self._values[me] = outer
-
-
-_counted: _ByThread[dict[str, int]] = _ByThread(
+_counts: AttemptLocal[dict[str, int]] = AttemptLocal(
     lambda: CounterError(
         "a counter was changed in a thread that user code started, and several attempts run in "
         "this process, so it is unclear which attempt counts: change counters in the thread that "
@@ -131,16 +90,16 @@ class Counter:
             raise CounterError(
                 f"{self!r} was given {shown(amount)}; counters accept only whole numbers"
             ) from None
-        with _counted.lock:
-            counted = _counted.find()
-            if counted is None:
+        with _counts.lock:
+            counts = _counts.find()
+            if counts is None:
                 return
-            count = counted.get(self.name, 0) + amount
+            count = counts.get(self.name, 0) + amount
             if not -COUNT_MAX <= count <= COUNT_MAX:
                 raise CounterError(f"{self!r} is too large: a counter has 62 bits")
-            if self.name not in counted and len(counted) >= COUNTERS_MAX:
-                raise too_many_counters(self.name)
-            counted[self.name] = count
+            if self.name not in counts and len(counts) >= COUNTERS_MAX:
+                raise _too_many_counters(self.name)
+            counts[self.name] = count
 
 
 def counter(name: str) -> Counter:
@@ -161,7 +120,7 @@ def counter(name: str) -> Counter:
     return Counter(name)
 
 
-def too_many_counters(name: str) -> CounterError:
+def _too_many_counters(name: str) -> CounterError:
     """Return the error for ``name`` being one counter too many."""
     return CounterError(
         f"{counter(name)!r} is one counter too many: a job has at most {COUNTERS_MAX} counters. "
@@ -171,10 +130,7 @@ def too_many_counters(name: str) -> CounterError:
 
 def counting() -> AbstractContextManager[dict[str, int]]:
     """Collect the counts inside the block, from this thread and the threads that it has started."""
-    return _counted.holding({})
-
-
-# ------------------------------------------------------------------ origins
+    return _counts.bind({})
 
 
 class Origin(NamedTuple):
@@ -193,8 +149,11 @@ class Origin(NamedTuple):
 Tell = Callable[[], Origin | None]
 """Returns the origin of the record that is being mapped; None if there is none."""
 
-_NOWHERE = Origin("", 0)
-_telling: _ByThread[Tell] = _ByThread(
+
+_NO_ORIGIN = Origin("", 0)
+
+
+_origin_sources: AttemptLocal[Tell] = AttemptLocal(
     lambda: UserCodeError(
         "origin() was called in a thread that user code has started, and several records are being "
         "mapped in this process: call it in the thread that called map"
@@ -211,53 +170,26 @@ def origin() -> Origin:
         UserCodeError: no record is being mapped, as in ``reduce``; or another thread that user code
             has started calls this while several records are mapped in this process.
     """
-    with _telling.lock:
-        tell = _telling.find()
-    if tell is None:
-        return _NOWHERE
-    found = tell()
-    if found is None:
+    with _origin_sources.lock:
+        source = _origin_sources.find()
+    if source is None:
+        return _NO_ORIGIN
+    place = source()
+    if place is None:
         raise UserCodeError(
             "origin() works only inside map; if reduce needs the origin, let map return it with "
             "the value"
         )
-    return found
+    return place
 
 
-def telling(tell: Tell) -> AbstractContextManager[Tell]:
-    """Use ``tell`` for this thread, and for the threads that it has started."""
-    return _telling.holding(tell)
-
-
-# ------------------------------------------------------------------ functions for whole tasks
-
-
-PauseClock = Callable[[], AbstractContextManager[None]]
-
-_PAUSE: ContextVar[PauseClock] = ContextVar(
-    "how the clock of records is stopped", default=nullcontext
-)
-
-
-def beginning() -> AbstractContextManager[None]:
-    """Wrap work that a function does for its task, not for its present record. Otherwise that
-    record would seem heavy, and other records would be given to another worker, which would do the
-    same work again."""
-    return _PAUSE.get()()
-
-
-@contextmanager
-def pausing(pause: PauseClock) -> Iterator[None]:
-    """Use ``pause`` to stop the clock in ``beginning``."""
-    token = _PAUSE.set(pause)
-    try:
-        yield
-    finally:
-        _PAUSE.reset(token)
+def telling(source: Tell) -> AbstractContextManager[Tell]:
+    """Let :func:`origin` ask ``source``, in this thread and the threads that it has started."""
+    return _origin_sources.bind(source)
 
 
 class Begun(NamedTuple):
-    """A function for a single task.
+    """A map or reduce function that was set up for a single task.
 
     Attributes:
         call: called like map or reduce, for each record or key.
@@ -294,16 +226,17 @@ class PerTask:
 
     def __call__(self, key: Any, value: Any) -> Iterator[Any]:
         """Map a record as a task of its own."""
-        begun = self.begin()
-        yield from begun.call(key, value)
-        yield from begun.end()
+        function = self.begin()
+        yield from function.call(key, value)
+        yield from function.end()
 
 
 class PlainSum(PerTask):
     """A function of the user that returns ``sum(values)`` and does nothing else.
 
     The client recognises it, and a map task can add ints up for it as they come
-    (``execution/map/collectors.py``). Unlike ``reducers.sum``, it rounds floats as Python's ``sum`` does.
+    (``execution/map/collectors.py``). Unlike ``reducers.sum``, it rounds floats as Python's
+    ``sum`` does.
     """
 
     def __init__(self, function: Callable[[Any, Any], Any]) -> None:
@@ -318,5 +251,5 @@ class PlainSum(PerTask):
 
 
 def nothing_more() -> Iterable[tuple[Any, Any]]:
-    """Return nothing, as other functions do at the end."""
+    """Return no pairs: the ``end`` of a function that keeps nothing for the end of its task."""
     return ()

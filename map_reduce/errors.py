@@ -39,6 +39,9 @@
 Inner code raises exactly one of these, and the client passes it on. An exception of user code gets
 a class that inherits from both types, so that ``except MapError`` and ``except ZeroDivisionError``
 both catch it (see :func:`with_type_of`).
+
+The functions at the end build messages and exceptions. They are public names of this module, and
+pickled exceptions refer to :func:`made`, :func:`give_attributes` and ``_again``, so they stay here.
 """
 
 from __future__ import annotations
@@ -49,6 +52,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, TypeVar
+
+OF_PYTHON = 1 << 9
+"""Py_TPFLAGS_HEAPTYPE: the flag of a class that is written in Python, not built in."""
 
 
 class MapReduceError(Exception):
@@ -103,11 +109,6 @@ class WorkerDiedError(UserCodeError):
 
 class InputError(MapReduceError):
     """The input cannot be read."""
-
-
-def is_missing_package(error: InputError) -> bool:
-    """Whether input cannot be read only because a package is not installed."""
-    return isinstance(error.__cause__ or error.__context__, ImportError)
 
 
 class InputMissingError(InputError):
@@ -205,6 +206,11 @@ class BlockCorruptError(ClusterError):
     """A block's bytes do not match its digest."""
 
 
+def is_missing_package(error: InputError) -> bool:
+    """Whether input cannot be read only because a package is not installed."""
+    return isinstance(error.__cause__ or error.__context__, ImportError)
+
+
 def shortened(text: str, length_max: int = 60) -> str:
     """Return ``text``, cut to at most ``length_max`` characters, for quotes in messages."""
     return text if len(text) <= length_max else text[: length_max - 1] + "…"
@@ -215,8 +221,8 @@ def did_you_mean(given: str, known: Iterable[str]) -> str:
     import difflib  # only needed after a typing error
 
     by_letters = {word.casefold(): word for word in known}
-    alike = difflib.get_close_matches(given.casefold(), by_letters, 1)
-    return f" (did you mean {by_letters[alike[0]]!r}?)" if alike else ""
+    matches = difflib.get_close_matches(given.casefold(), by_letters, 1)
+    return f" (did you mean {by_letters[matches[0]]!r}?)" if matches else ""
 
 
 def shown(value: Any, length_max: int = 60) -> str:
@@ -248,8 +254,8 @@ class _Repr(reprlib.Repr):
         return super().repr1(x, level)
 
     def repr_dict(self, x: dict[Any, Any], level: int) -> str:
-        shown_of = dict(itertools.islice(x.items(), self.maxdict + 1))  # without sorting all
-        return super().repr_dict(shown_of, level)
+        head = dict(itertools.islice(x.items(), self.maxdict + 1))  # without sorting all
+        return super().repr_dict(head, level)
 
     def repr_set(self, x: set[Any], level: int) -> str:
         return super().repr_set(set(itertools.islice(x, self.maxset + 1)), level)
@@ -271,13 +277,13 @@ def with_type_of(kind: type[Culprit], message: str, original: BaseException | No
     """
     if original is None:
         return kind(message)
-    error = _of_both(kind, message, original) or kind(message)
+    error = _with_both_types(kind, message, original) or kind(message)
     for name in ("original", "__cause__"):
         object.__setattr__(error, name, original)  # works for a frozen dataclass, too
     return error
 
 
-def _of_both(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
+def _with_both_types(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
     def text(self: BaseException) -> str:
         return message
 
@@ -285,11 +291,13 @@ def _of_both(kind: type[Culprit], message: str, original: BaseException) -> Culp
         return _again, (kind, message, type(original), original.args, attributes_of(original))
 
     members = {"__module__": kind.__module__, "__str__": text, "__reduce__": reduced}
-    for theirs in type(original).__mro__:
-        if issubclass(kind, theirs):
+    for user_type in type(original).__mro__:
+        if issubclass(kind, user_type):
             return None
         try:
-            both: Any = type(kind.__name__, (kind, theirs), members | _fields(theirs))
+            both: Any = type(
+                kind.__name__, (kind, user_type), members | _forwarding_properties(user_type)
+            )
             error: Culprit = made(both, original.args)
         except Exception:  # noqa: BLE001, S112  a user's class can forbid it, with any exception
             continue
@@ -301,17 +309,17 @@ def _of_both(kind: type[Culprit], message: str, original: BaseException) -> Culp
 def _again(
     kind: type[Culprit],
     message: str,
-    theirs: type[BaseException],
+    user_type: type[BaseException],
     arguments: tuple[Any, ...],
     attributes: dict[str, Any],
 ) -> Culprit:
     """Make the exception again when it is unpickled."""
-    original = made(theirs, arguments)
+    original = made(user_type, arguments)
     give_attributes(original, attributes)
     return with_type_of(kind, message, original)
 
 
-def _fields(kind: type) -> dict[str, property]:
+def _forwarding_properties(kind: type) -> dict[str, property]:
     """Return properties for attributes that are not in the exception's ``__dict__``, such as
     ``errno``; they read the original."""
 
@@ -360,7 +368,3 @@ def give_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
             continue  # OSError would show a file name that was set to None
         with suppress(AttributeError, TypeError):  # read-only: set from the arguments
             object.__setattr__(error, name, value)  # works for a frozen dataclass, too
-
-
-OF_PYTHON = 1 << 9
-"""Py_TPFLAGS_HEAPTYPE: a class statement has made the class."""

@@ -1,4 +1,4 @@
-"""Files as the input of a job, and what is in them.
+"""The classes by which a user names files as the input of a job.
 
 A script can import this before its workers begin to start, so it imports little.
 """
@@ -15,6 +15,8 @@ from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.util.redaction import redact_argument
 
 __all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]
+
+_SEPARATOR = r"[\0-\x09\x0b\x0c\x0e-\x7f]|\n([^\r\n]*\n)"
 
 
 class _RedactedPaths(tuple[str, ...]):
@@ -214,9 +216,6 @@ class TextRecords(Files):
         if self.separator.startswith("\n"):
             return {"kind": "grouped", "separator": self.separator[1:-1]}
         return {"kind": "separated", "separator": self.separator}
-
-
-_SEPARATOR = r"[\0-\x09\x0b\x0c\x0e-\x7f]|\n([^\r\n]*\n)"
 
 
 def _pattern(begin: object) -> str:

@@ -1,4 +1,4 @@
-"""The parts of a job that a user writes: its functions, options and input."""
+"""The description of a job, as a user writes it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from map_reduce import files
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
 from map_reduce.util.redaction import redact_links
-from map_reduce.writers.text import BY_TASKS, check_format
+from map_reduce.writers.formats import BY_TASKS, check_format
 
 __all__ = ["Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
@@ -69,10 +69,10 @@ class Skip(msgspec.Struct, frozen=True):
         """Parse "fail" (None), "skip:10" or "skip:1%". Raises ConfigError for other texts."""
         if text == "fail":
             return None
-        if found := re.fullmatch(r"skip:(\d+)", text):
-            return Skip(up_to=int(found[1]))
-        if found := re.fullmatch(r"skip:(\d+(?:\.\d+)?)%", text):
-            return Skip(share=float(found[1]) / 100)
+        if match := re.fullmatch(r"skip:(\d+)", text):
+            return Skip(up_to=int(match[1]))
+        if match := re.fullmatch(r"skip:(\d+(?:\.\d+)?)%", text):
+            return Skip(share=float(match[1]) / 100)
         raise ConfigError(
             f"on_bad_record is {text!r}; it can be 'fail', 'skip:10' (up to ten) or 'skip:1%'"
         )
@@ -153,11 +153,11 @@ class Options(msgspec.Struct, frozen=True):
         return self.on_bad_record if isinstance(self.on_bad_record, Skip) else None
 
 
-def _as_options(given: object) -> str:
+def _options_advice(options: object) -> str:
     """Return advice on what to write instead."""
     names = Options.__struct_fields__
-    if isinstance(given, dict) and given.keys() <= set(names):
-        inside = ", ".join(f"{name}={shown(value)}" for name, value in given.items())
+    if isinstance(options, dict) and options.keys() <= set(names):
+        inside = ", ".join(f"{name}={shown(value)}" for name, value in options.items())
         return f"write Options({inside}), from map_reduce import Options"
     return f"it is an Options(…) of map_reduce, which takes {', '.join(names)}"
 
@@ -202,7 +202,7 @@ class Job(msgspec.Struct, frozen=True):
         if self.save_as:
             check_format(self.save_as, BY_TASKS)
         if not isinstance(self.options, Options):
-            raise ConfigError(f"options is {shown(self.options)}; {_as_options(self.options)}")
+            raise ConfigError(f"options is {shown(self.options)}; {_options_advice(self.options)}")
         if type(self.sort_values) is not bool and not callable(self.sort_values):
             raise ConfigError(
                 f"sort_values is {self.sort_values!r}; it can be True, False, or a function that "

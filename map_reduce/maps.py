@@ -42,14 +42,14 @@ def words(key: Any, line: str) -> MappedPairs:
         TypeError: the record is not a line of text, but for example a row of a table.
     """
     if not isinstance(line, str):
-        raise _no_text("words", line)
+        raise _not_text_error("words", line)
     return [(word, 1) for word in line.split()]
 
 
 def lower_words(key: Any, line: str) -> MappedPairs:
     """Return each word in lower case, so that ``The`` and ``the`` are one word."""
     if not isinstance(line, str):
-        raise _no_text("lower_words", line)
+        raise _not_text_error("lower_words", line)
     return [(word, 1) for word in line.lower().split()]
 
 
@@ -100,7 +100,7 @@ def fields(
     return Fields(field, separator, value, number)
 
 
-class _Made:
+class _ConfiguredMap:
     """A map function that was made with arguments; it is pickled as these arguments.
 
     Attributes:
@@ -118,8 +118,8 @@ class _Made:
         return type(self), self._arguments
 
 
-class Matches(_Made):
-    """See :func:`matches`.
+class Matches(_ConfiguredMap):
+    """The map function that :func:`matches` returns.
 
     Attributes:
         pattern: the compiled pattern.
@@ -140,12 +140,12 @@ class Matches(_Made):
 
     def __call__(self, key: Any, line: str) -> MappedPairs:
         if not isinstance(line, str):
-            raise _no_text("matches", line)
+            raise _not_text_error("matches", line)
         return [(line, 1)] if self.pattern.search(line) else []
 
 
-class Fields(_Made):
-    """See :func:`fields`.
+class Fields(_ConfiguredMap):
+    """The map function that :func:`fields` returns.
 
     Attributes:
         fields: the fields that make the key.
@@ -167,11 +167,11 @@ class Fields(_Made):
         self.separator = separator
         self.value = value if number is None else number
         self.is_number = number is not None
-        given = [shown(field)]
-        given += [] if separator is None else [shown(separator)]
-        given += [] if value is None else [f"value={shown(value)}"]
-        given += [] if number is None else [f"number={shown(number)}"]
-        super().__init__(f"fields({', '.join(given)})", field, separator, value, number)
+        arguments = [shown(field)]
+        arguments += [] if separator is None else [shown(separator)]
+        arguments += [] if value is None else [f"value={shown(value)}"]
+        arguments += [] if number is None else [f"number={shown(number)}"]
+        super().__init__(f"fields({', '.join(arguments)})", field, separator, value, number)
         self.all = self.fields if self.value is None else (*self.fields, self.value)
         if value is not None and number is not None:
             raise FunctionError(f"{self!r}: pass value or number, not both")
@@ -194,18 +194,18 @@ class Fields(_Made):
             parts = record.split(self.separator) if record else ()
             if not parts:
                 return []
-        found = [self._of(parts, record, field) for field in self.all]
-        value = 1 if self.value is None else found.pop()
-        return [(found[0] if self.is_one else tuple(found), self._number(value))]
+        values = [self._get_field(parts, record, field) for field in self.all]
+        value = 1 if self.value is None else values.pop()
+        return [(values[0] if self.is_one else tuple(values), self._to_number(value))]
 
-    def _of(self, parts: Any, record: Any, field: Field) -> Any:
+    def _get_field(self, parts: Any, record: Any, field: Field) -> Any:
         """Return a field of a record. Raises ValueError if there is no field of this number or
         name."""
         named = isinstance(parts, Mapping)
         if named and field in parts:
             return parts[field]
         if named:
-            hint = did_you_mean(str(field), map(str, parts)) or f"; it has {_listed(parts)}"
+            hint = did_you_mean(str(field), map(str, parts)) or f"; it has {_format_names(parts)}"
             raise ValueError(f"{self!r}: the row has no field {field!r}{hint}")
         if not isinstance(parts, list | tuple):
             raise TypeError(f"{self!r}: only text and rows have fields")
@@ -222,18 +222,22 @@ class Fields(_Made):
             )
         return parts[field - 1 if field > 0 else field]
 
-    def _number(self, value: Any) -> Any:
+    def _to_number(self, value: Any) -> Any:
         if not self.is_number or isinstance(value, int | float):
             return value
         try:
-            return _parsed(value) if isinstance(value, str | bytes | bytearray) else _exact(value)
+            return (
+                _parse_number(value)
+                if isinstance(value, str | bytes | bytearray)
+                else _exact_number(value)
+            )
         except (TypeError, ValueError):
             raise ValueError(
                 f"{self!r}: field {self.value!r} is not a number, but {shown(value)}"
             ) from None
 
 
-def _parsed(text: str | bytes | bytearray) -> int | float:
+def _parse_number(text: str | bytes | bytearray) -> int | float:
     """Return the number in a text. Raises ValueError if there is none, or it is too large."""
     try:
         return int(text)
@@ -244,7 +248,7 @@ def _parsed(text: str | bytes | bytearray) -> int | float:
     return number
 
 
-def _exact(value: Any) -> Any:
+def _exact_number(value: Any) -> Any:
     """Return a number of any type as an int or a float if that is exact, and otherwise unchanged.
 
     Decimals with decimal places and fractions keep their type, so that their sums are exact too.
@@ -272,13 +276,13 @@ def _exact(value: Any) -> Any:
     return value if is_rounded else number
 
 
-def _no_text(name: str, given: Any) -> TypeError:
+def _not_text_error(name: str, record: Any) -> TypeError:
     return TypeError(
-        f"maps.{name} takes lines of text, not values of type {type(given).__name__}; for a column "
-        "of a table write maps.fields('city')"
+        f"maps.{name} takes lines of text, not values of type {type(record).__name__}; for a "
+        "column of a table write maps.fields('city')"
     )
 
 
-def _listed(names: Mapping[Any, Any]) -> str:
-    some = [repr(name) for _, name in zip(range(8), names, strict=False)]
-    return ", ".join([*some, *(["…"] if len(names) > len(some) else [])]) or "none"
+def _format_names(names: Mapping[Any, Any]) -> str:
+    quoted = [repr(name) for _, name in zip(range(8), names, strict=False)]
+    return ", ".join([*quoted, *(["…"] if len(names) > len(quoted) else [])]) or "none"

@@ -1,7 +1,12 @@
-"""The command ``map-reduce doctor``."""
+"""The command ``map-reduce doctor``, which finds problems of this machine and its cluster.
+
+It says what to do, and changes nothing. It runs the same checks as a node or client, and prints
+their messages.
+"""
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 import difflib
 import os
@@ -15,7 +20,8 @@ from typing import NamedTuple
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
-from map_reduce.cli.status import LITTLE_SAFETY
+from map_reduce.cli.exit_status import EXIT_USAGE
+from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.ring_report import STATUSES, RingReport, findings_of, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
@@ -29,14 +35,10 @@ from map_reduce.util import native
 from map_reduce.util.fs import folder_inside, make_private
 from map_reduce.util.machine import memory_bytes
 
-# ------------------------------------------------------------------ the doctor
-
-
-EXIT_SETTING = 2
 OPEN_FILES_MIN = 1024
 
 
-class Line(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of one check. With ``status`` 0 all is well, and there is no ``advice``."""
 
     text: str
@@ -51,130 +53,135 @@ class Line(NamedTuple):
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     """Return the text to print and the exit status: the lowest of all problems, or 0."""
-    machine, cluster = [*_machine(certs)], [*_cluster(address, certs)]
-    said = ["this machine", *map(str, machine), "", "the cluster", *map(str, cluster)]
-    wrong = [line.status for line in (*machine, *cluster) if line.status]
-    said += ["", f"{len(wrong)} to fix" if wrong else "no problems"]
-    return "\n".join(said), min(wrong, default=0)
+    machine, cluster = [*_machine(certs)], [*_check_cluster(address, certs)]
+    lines = ["this machine", *map(str, machine), "", "the cluster", *map(str, cluster)]
+    problems = [line.status for line in (*machine, *cluster) if line.status]
+    lines += ["", f"{len(problems)} to fix" if problems else "no problems"]
+    return "\n".join(lines), min(problems, default=0)
 
 
-# ------------------------------------------------------------------ this machine
-
-
-def _machine(certs: Path | None) -> Iterator[Line]:
-    yield Line(f"map-reduce {VERSION}, Python {platform.python_version()}")
+def _machine(certs: Path | None) -> Iterator[CheckResult]:
+    yield CheckResult(f"map-reduce {VERSION}, Python {platform.python_version()}")
     if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
-        yield Line(f"jobs run without the compiled part; for up to three times the speed, {advice}")
+        yield CheckResult(
+            f"jobs run without the compiled part; for up to three times the speed, {advice}"
+        )
     try:
         config = NodeConfig.from_environment()
     except ConfigError as error:
-        yield Line(
-            str(error), EXIT_SETTING, "correct the variable; docs/settings.md lists all settings"
+        yield CheckResult(
+            str(error), EXIT_USAGE, "correct the variable; docs/settings.md lists all settings"
         )
         return
-    yield from _misspelt(os.environ)
+    yield from _check_spelling(os.environ)
     memory_mb = memory_bytes() >> 20
     workers = f"{config.slots} workers share {memory_mb:,} MiB of memory"
     advice = crowding(config.slots)
-    yield Line(workers, 1 if advice else 0, advice)
+    yield CheckResult(workers, 1 if advice else 0, advice)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if hard != resource.RLIM_INFINITY and hard < OPEN_FILES_MIN:
         advice = "raise the limit (ulimit -n, LimitNOFILE= of systemd)"
-        yield Line(f"a process may open {hard} files only", 1, advice)
-    yield from _disks(config)
-    yield from _proof(config, certs)
+        yield CheckResult(f"a process may open {hard} files only", 1, advice)
+    yield from _check_disks(config)
+    yield from _check_credentials(config, certs)
 
 
-def _misspelt(environ: Mapping[str, str]) -> Iterator[Line]:
+def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:
     """Find variables that a node ignores, and that look like settings."""
     fields = (*dataclasses.fields(ClusterConfig), *dataclasses.fields(NodeConfig))
     settings = [field.metadata["variable"] for field in fields]
     for name in environ:
         if name.startswith(ENVIRONMENT_PREFIX) and name not in settings:
-            for meant in difflib.get_close_matches(name, settings, 1, 0.85):
-                yield Line(f"{name} is no setting", EXIT_SETTING, f"name it {meant}")
+            for setting in difflib.get_close_matches(name, settings, 1, 0.85):
+                yield CheckResult(f"{name} is no setting", EXIT_USAGE, f"name it {setting}")
 
 
-def _disks(config: NodeConfig) -> Iterator[Line]:
+def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
     folders = {"temporary": Path(tempfile.gettempdir())}
     if config.data_folder is not None and config.data_folder.exists():
         folders["data"] = config.data_folder
         try:
             make_private(folder_inside(config.data_folder))
         except ConfigError as error:
-            yield Line(str(error), EXIT_SETTING)
+            yield CheckResult(str(error), EXIT_USAGE)
     for kind, folder in folders.items():
         if not os.access(folder, os.W_OK | os.X_OK):
             advice = "choose another folder with TMPDIR or MR_DATA_FOLDER"
-            yield Line(f"the {kind} folder {folder} cannot be written to", 1, advice)
+            yield CheckResult(f"the {kind} folder {folder} cannot be written to", 1, advice)
         elif shortage := DiskRoom([folder], config.disk_keep_mb).shortage():
-            yield Line(shortage, STATUSES["disk"], "free some space in it")
+            yield CheckResult(shortage, STATUSES["disk"], "free some space in it")
         else:
-            yield Line(f"the {kind} folder {folder} has room")
+            yield CheckResult(f"the {kind} folder {folder} has room")
 
 
-def _proof(config: NodeConfig, certs: Path | None) -> Iterator[Line]:
+def _check_credentials(config: NodeConfig, certs: Path | None) -> Iterator[CheckResult]:
     """Check the token or certificates, and whether a node could listen with them on its address."""
     try:
-        proof = credentials(certs)
-        is_client = isinstance(proof, Certificates) and proof.loaded.own.role is Role.CLIENT
+        identity = credentials(certs)
+        is_client = isinstance(identity, Certificates) and identity.loaded.own.role is Role.CLIENT
         if not is_client:
-            proof.check_listening(Address(own_host(config.host), config.port))
+            identity.check_listening(Address(own_host(config.host), config.port))
     except ConfigError as error:
-        yield Line(str(error), EXIT_SETTING)
+        yield CheckResult(str(error), EXIT_USAGE)
         return
-    yield _dates(proof)
+    yield _check_expiry(identity)
 
 
-def _dates(proof: Credentials) -> Line:
-    if not isinstance(proof, Certificates):
-        return Line("this user's token can be used on loopback")
-    days = (proof.loaded.ends_at_s - time.time()) / 86400
-    text = f"the certificates in {proof.folder} are of {proof.loaded.own}, for {days:.0f} days"
+def _check_expiry(identity: Credentials) -> CheckResult:
+    if not isinstance(identity, Certificates):
+        return CheckResult("this user's token can be used on loopback")
+    days = (identity.loaded.ends_at_s - time.time()) / 86400
+    text = (
+        f"the certificates in {identity.folder} are of {identity.loaded.own}, for {days:.0f} days"
+    )
     if days < WARN_DAYS:
-        return Line(text, STATUSES["certificates"], ADVICE["certificates"])
-    return Line(text)
+        return CheckResult(text, STATUSES["certificates"], ADVICE["certificates"])
+    return CheckResult(text)
 
 
-# ------------------------------------------------------------------ the cluster
-
-
-def _cluster(address: str | None, certs: Path | None) -> Iterator[Line]:
+def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckResult]:
     try:
-        found = find_cluster(address)
-        if found is None:
-            yield Line(
+        cluster = find_cluster(address)
+        if cluster is None:
+            yield CheckResult(
                 "no cluster is known here, so each script runs its jobs itself. To start a cluster:"
             )
-            yield Line("map-reduce cluster --nodes 3 --detach")
+            yield CheckResult("map-reduce cluster --nodes 3 --detach")
             return
         report = ring_report(address, certs)
     except NoNodeError as error:
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
-        yield Line(str(error), STATUSES["ring"], advice)
+        yield CheckResult(str(error), STATUSES["ring"], advice)
     except ClusterError as error:
-        yield Line(str(error), STATUSES["ring"])
+        yield CheckResult(str(error), STATUSES["ring"])
     except ConfigError as error:
-        yield Line(str(error), EXIT_SETTING)
+        yield CheckResult(str(error), EXIT_USAGE)
     else:
-        yield from _report(report, found.source)
+        yield from _check_ring(report, cluster.source)
 
 
-def _report(report: RingReport, source: str) -> Iterator[Line]:
+def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     size = len(report.census.ring())
-    yield Line(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
+    yield CheckResult(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
     for finding in findings_of(report):
-        yield Line(f"{finding.word}: {finding.told}", STATUSES[finding.word], finding.advice)
+        yield CheckResult(f"{finding.word}: {finding.told}", STATUSES[finding.word], finding.advice)
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"
-        yield Line(text, 1, "submit jobs with the same Python version as the nodes")
+        yield CheckResult(text, 1, "submit jobs with the same Python version as the nodes")
     versions = {node.version for node in report.nodes.values()}
     if len(versions) > 1:
         text = f"the nodes run different versions: {', '.join(sorted(versions))}"
-        yield Line(text, 1, "finish the upgrade, one node after another")
-    if size in LITTLE_SAFETY:
-        yield Line(LITTLE_SAFETY[size])
+        yield CheckResult(text, 1, "finish the upgrade, one node after another")
+    if size in SMALL_RING_WARNINGS:
+        yield CheckResult(SMALL_RING_WARNINGS[size])
+
+
+def diagnose(options: argparse.Namespace) -> int:
+    """Run ``map-reduce doctor``."""
+    text, status = doctor(options.address, options.certs_folder)
+    print(text)
+    return status

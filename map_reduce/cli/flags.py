@@ -1,4 +1,4 @@
-"""Defines the flags that several commands share."""
+"""The building blocks of the parser that several commands share."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from typing import Any, NoReturn
 from map_reduce.errors import did_you_mean
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.redaction import redact_links
-from map_reduce.writers.text import FORMATS
+from map_reduce.writers.formats import FORMATS
 
-EXIT_FAILED = 1
+NETWORK_HOSTS_MAX = 256
+"""With this many addresses a certificate has about 4 kB, and each handshake sends it."""
 
 
 class Parser(argparse.ArgumentParser):
@@ -54,7 +55,8 @@ class Parser(argparse.ArgumentParser):
                 return
 
 
-def add_results(command: argparse.ArgumentParser) -> None:
+def add_output_flags(command: argparse.ArgumentParser) -> None:
+    """Add the flags that say how results are printed or saved."""
     add = command.add_argument
     add(
         "--top",
@@ -84,25 +86,26 @@ def add_results(command: argparse.ArgumentParser) -> None:
     )
 
 
-def add_job(command: argparse.ArgumentParser) -> None:
+def add_job_argument(command: argparse.ArgumentParser) -> None:
     """Add the argument that names a job, and the flags that name its cluster."""
     command.add_argument(
         "job", metavar="JOB", help="id of the job, or the beginning of it (see map-reduce jobs)"
     )
-    add_access(command)
+    add_cluster_flags(command)
 
 
-def add_access(command: argparse.ArgumentParser, whose: str = "client") -> None:
+def add_cluster_flags(command: argparse.ArgumentParser, whose: str = "client") -> None:
     """Add the flags that name a cluster and the credentials for it."""
     command.add_argument(
         "--address",
         metavar="HOST:PORT",
         help="any node of the cluster (default: found automatically)",
     )
-    add_certs(command, whose)
+    add_certs_flag(command, whose)
 
 
-def add_certs(command: argparse.ArgumentParser, whose: str) -> None:
+def add_certs_flag(command: argparse.ArgumentParser, whose: str) -> None:
+    """Add the flag that names the folder with the certificates of a node or client."""
     command.add_argument(
         "--certs",
         type=Path,

@@ -14,13 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from map_reduce import maps, reducers
-from map_reduce.errors import (
-    FunctionError,
-    did_you_mean,
-)
-
-# ------------------------------------------------------------------ functions
-
+from map_reduce.errors import FunctionError, did_you_mean
 
 READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
     "map": (maps, ("words", "lower_words", "lines", "fields(7)", "matches('error')")),
@@ -52,11 +46,11 @@ def load_functions(texts: Mapping[str, str]) -> dict[str, Callable[..., Any]]:
     """
     functions = {role: load_function(text, role) for role, text in texts.items()}
     name = texts.get("map", "")
-    for where in dict.fromkeys(text.rpartition(":")[0] for text in texts.values()):
-        if where and name.isidentifier() and hasattr(_module(where), name):
+    for source in dict.fromkeys(text.rpartition(":")[0] for text in texts.values()):
+        if source and name.isidentifier() and hasattr(_module(source), name):
             raise FunctionError(
-                f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {where}:{name} for the one in "
-                f"{where}, map_reduce.maps:{name} for the ready-made one"
+                f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {source}:{name} for the one "
+                f"in {source}, map_reduce.maps:{name} for the ready-made one"
             )
     return functions
 
@@ -70,8 +64,8 @@ def load_function(text: str, role: str) -> Callable[..., Any]:
     """
     if role in READY_MADE and (ready := _ready_made(text, role)) is not None:
         return ready
-    where, colon, name = text.rpartition(":")
-    if not colon or not where or not name or CALL.fullmatch(text):
+    source, colon, name = text.rpartition(":")
+    if not colon or not source or not name or CALL.fullmatch(text):
         problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
         if role in READY_MADE:
             names = READY_MADE[role][1]
@@ -80,17 +74,17 @@ def load_function(text: str, role: str) -> Callable[..., Any]:
             )
         raise FunctionError(problem)
     try:
-        module = _module(where)
+        module = _module(source)
     except FunctionError:
         raise
     except Exception as error:  # the user's module can raise anything while it loads
         problem = f"{type(error).__name__}: {error}"
-        raise FunctionError(f"--{role} {text!r}: loading {where} failed: {problem}") from error
+        raise FunctionError(f"--{role} {text!r}: loading {source} failed: {problem}") from error
     try:
         function = getattr(module, name)
     except AttributeError:
         hint = did_you_mean(name, (word for word in vars(module) if not word.startswith("_")))
-        raise FunctionError(f"--{role} {text!r}: {where} has no {name!r}{hint}") from None
+        raise FunctionError(f"--{role} {text!r}: {source} has no {name!r}{hint}") from None
     if not callable(function):
         raise FunctionError(f"--{role} {text!r}: {name} is not a function")
     return function  # type: ignore[no-any-return]
@@ -98,9 +92,9 @@ def load_function(text: str, role: str) -> Callable[..., Any]:
 
 def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
     """Return the ready-made function; None if there is none for this name and these arguments."""
-    home, names = READY_MADE[role]
+    module, names = READY_MADE[role]
     if text in names and text.isidentifier():
-        return getattr(home, text)  # type: ignore[no-any-return]
+        return getattr(module, text)  # type: ignore[no-any-return]
     call = CALL.fullmatch(text)
     if call is None or call[1] not in {name.partition("(")[0] for name in names if "(" in name}:
         return None
@@ -108,8 +102,8 @@ def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
         # A pattern is a raw string: \b matches the edge of a word, and is no backspace.
         parsed = ast.parse(PATTERN.sub(r"\1r", text), mode="eval").body
         assert isinstance(parsed, ast.Call)
-        given = [ast.literal_eval(argument) for argument in parsed.args]
-        named = {str(word.arg): ast.literal_eval(word.value) for word in parsed.keywords}
+        arguments = [ast.literal_eval(argument) for argument in parsed.args]
+        keywords = {str(word.arg): ast.literal_eval(word.value) for word in parsed.keywords}
     except (SyntaxError, ValueError, AssertionError):
         example = next(name for name in names if name.startswith(f"{call[1]}("))
         raise FunctionError(
@@ -118,19 +112,19 @@ def _ready_made(text: str, role: str) -> Callable[..., Any] | None:
             "for your own function write FILE.py:NAME or MODULE:NAME"
         ) from None
     try:
-        return getattr(home, call[1])(*given, **named)  # type: ignore[no-any-return]
+        return getattr(module, call[1])(*arguments, **keywords)  # type: ignore[no-any-return]
     except TypeError as error:
         raise FunctionError(f"--{role} {text!r}: {error}") from None
 
 
-def _module(where: str) -> ModuleType:
-    return _load_file(Path(where)) if where.endswith(".py") else _import(where)
+def _module(source: str) -> ModuleType:
+    return _load_file(Path(source)) if source.endswith(".py") else _import(source)
 
 
-def _import(where: str) -> ModuleType:
+def _import(source: str) -> ModuleType:
     if "" not in sys.path:
         sys.path.insert(0, "")  # modules of the current folder, as with python -m
-    return importlib.import_module(where)
+    return importlib.import_module(source)
 
 
 def _load_file(path: Path) -> ModuleType:

@@ -1,13 +1,11 @@
-"""``map-reduce ring``, ``ping`` and ``doctor``: report a ring's problems to people and programs.
+"""The commands ``map-reduce ring`` and ``ping``, which report the health of a cluster.
 
 Each kind of problem has an exit status. If there are several problems, the lowest counts.
-
-The doctor checks this machine and its cluster, and says what to do. It changes nothing. It runs the
-same checks as a node or client, and prints their messages.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import threading
 import time
@@ -57,9 +55,6 @@ def _fields(findings: Sequence[Finding]) -> dict[str, Any]:
             {**finding._asdict(), "status": STATUSES[finding.word]} for finding in findings
         ],
     }
-
-
-# --------------------------------------------------------------------- a whole ring
 
 
 def ring(
@@ -118,9 +113,6 @@ def accept(address: str | None, certs: Path | None) -> str:
     return f"the cluster now counts as complete with {nodes}"
 
 
-# --------------------------------------------------------------------- one node
-
-
 def ping(
     address: str | None, certs: Path | None, *, as_json: bool = False, alive: bool = False
 ) -> tuple[str, int]:
@@ -156,13 +148,15 @@ def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, li
         if alive:
             return f"{address} answers", []
         node = Address.parse(address)
-        about = access.peers.request(node, GetNode(), NodeStatus)
-        found = [Finding(problem.word, address, problem.text) for problem in about.problems]
-        found = [finding for finding in found if finding.word in STATUSES]
-        found.sort(key=lambda finding: STATUSES[finding.word])
-        if found and found[0].word == "ring":
-            return f"{address} answers", found
-        target = FindSuccessor(identifier_bytes(about.member.identifier))
+        node_status = access.peers.request(node, GetNode(), NodeStatus)
+        findings = [
+            Finding(problem.word, address, problem.text) for problem in node_status.problems
+        ]
+        findings = [finding for finding in findings if finding.word in STATUSES]
+        findings.sort(key=lambda finding: STATUSES[finding.word])
+        if findings and findings[0].word == "ring":
+            return f"{address} answers", findings
+        target = FindSuccessor(identifier_bytes(node_status.member.identifier))
         route = access.peers.request(node, target, Route)
     except ClusterError as error:
         raise Unreachable(f"{address} answers, but is not in a ring: {error}") from error
@@ -171,4 +165,27 @@ def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, li
     if not route.owns:
         raise Unreachable(f"{address} has not finished joining its ring")
     others = len(route.members) - 1
-    return f"{address} is in its ring, with {others} successor{'s' if others != 1 else ''}", found
+    return (
+        f"{address} is in its ring, with {others} successor{'s' if others != 1 else ''}",
+        findings,
+    )
+
+
+def check_ring(options: argparse.Namespace) -> int:
+    """Run ``map-reduce ring``."""
+    where = options.address, options.certs_folder
+    if options.accept:
+        print(accept(*where))
+        return 0
+    text, status = ring(*where, as_json=options.json, wait_s=options.wait, nodes=options.nodes)
+    print(text)
+    return status
+
+
+def check_node(options: argparse.Namespace) -> int:
+    """Run ``map-reduce ping``."""
+    text, status = ping(
+        options.address, options.certs_folder, as_json=options.json, alive=options.alive
+    )
+    print(text)
+    return status

@@ -1,4 +1,14 @@
-"""Acts as the first process of a container, which has to reap orphans."""
+"""Acts as the first process of a container, which has to reap orphans.
+
+The kernel makes process 1 the parent of all processes whose parent has ended, such as those that
+user code leaves behind. An ended process stays a zombie, and counts against limits, until its
+parent waits for it. A node cannot wait for any child, because it would take the exit statuses that
+its other parts wait for. So if a node would be process 1, it runs as a child of it instead::
+
+    process 1: waits, reaps, forwards signals ──▶ the node ──▶ fork server ──▶ workers ──▶ …
+
+With ``docker run --init`` there already is such a process, and nothing is done.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +17,7 @@ import os
 import signal
 import sys
 
-# ------------------------------------------------------------------ process 1
-
-
-HANDED_ON = (
+FORWARDED_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT),
     *(signal.SIGUSR1, signal.SIGUSR2),
 )
@@ -21,7 +28,7 @@ def let_node_be_second() -> None:
     if os.getpid() != 1:
         return
     sys.stdout.flush()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*HANDED_ON, signal.SIGCHLD})
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGCHLD})
     node = os.fork()
     if node:
         os._exit(_wait_for(node))
@@ -31,7 +38,7 @@ def let_node_be_second() -> None:
 def _wait_for(node: int) -> int:
     """Return the node's exit status, as a shell shows it; reap other processes meanwhile."""
     while True:
-        number = signal.sigwait({*HANDED_ON, signal.SIGCHLD})
+        number = signal.sigwait({*FORWARDED_SIGNALS, signal.SIGCHLD})
         if number != signal.SIGCHLD:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(node, number)

@@ -10,19 +10,16 @@ from datetime import datetime, timezone
 
 from map_reduce.errors import ConfigError
 
-# ------------------------------------------------------------------ the log
-
-
 LEVEL_VARIABLE = "MR_LOG_LEVEL"
 FORMAT_VARIABLE = "MR_LOG_FORMAT"
-TEXT = "%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s"
+TEXT_FORMAT = "%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s"
 
 
 class JsonFormatter(logging.Formatter):
     """``{"time", "process", "level", "logger", "message", "thread"[, "error"]}``, in UTC."""
 
     def format(self, record: logging.LogRecord) -> str:
-        told = {
+        fields = {
             "time": datetime.fromtimestamp(record.created, timezone.utc).isoformat(),
             "process": record.process,
             "level": record.levelname,
@@ -31,8 +28,8 @@ class JsonFormatter(logging.Formatter):
             "thread": record.threadName,
         }
         if record.exc_info:
-            told["error"] = self.formatException(record.exc_info)
-        return json.dumps(told, ensure_ascii=False)
+            fields["error"] = self.formatException(record.exc_info)
+        return json.dumps(fields, ensure_ascii=False)
 
 
 def set_up_logging(environ: Mapping[str, str] = os.environ) -> None:
@@ -50,5 +47,5 @@ def set_up_logging(environ: Mapping[str, str] = os.environ) -> None:
     if form not in ("text", "json"):
         raise ConfigError(f"{FORMAT_VARIABLE}={form!r} is not a log format; use text or json")
     handler = logging.StreamHandler()
-    handler.setFormatter(JsonFormatter() if form == "json" else logging.Formatter(TEXT))
+    handler.setFormatter(JsonFormatter() if form == "json" else logging.Formatter(TEXT_FORMAT))
     logging.basicConfig(level=level, handlers=[handler])

@@ -16,16 +16,10 @@ from map_reduce.client.cluster.jobs import short
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.fetch import ResultPairs
-from map_reduce.errors import (
-    ConfigError,
-    OutputError,
-)
+from map_reduce.errors import ConfigError, OutputError
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.writers.text import check_format
-from map_reduce.writers.values import json_encoder, unfit
-
-# ------------------------------------------------------------------ results
-
+from map_reduce.writers.formats import check_format, unfit
+from map_reduce.writers.values import json_encoder
 
 RESULTS_AT_A_TIME = 1 << 14
 _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
@@ -59,7 +53,7 @@ def prepare_output(
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
 
 
-def give_results(
+def deliver_results(
     job: JobHandle,
     folder: str | None,
     format: str | None,
@@ -78,7 +72,7 @@ def give_results(
     else:
         results = job.stream() if top is None else largest(job.stream(), top)
         write_results(results, sys.stdout, as_json=as_json)
-    write_account(job, sys.stderr)
+    write_summary(job, sys.stderr)
 
 
 @contextlib.contextmanager
@@ -93,7 +87,7 @@ def plain_warnings() -> Iterator[None]:
         yield
 
 
-def write_beginning(job: JobHandle, flags: str, out: TextIO) -> None:
+def write_job_started(job: JobHandle, flags: str, out: TextIO) -> None:
     """Write the id of a job that runs on a cluster, and the command that cancels it."""
     cancel = f"map-reduce cancel {short(job.id)}{flags}"
     out.write(f"map-reduce: job {job.id} has begun; to end it: {cancel}\n")
@@ -107,7 +101,7 @@ def write_next_steps(job: JobHandle, flags: str, out: TextIO) -> None:
     )
 
 
-def largest(results: Iterable[tuple[Any, Any]], many: int) -> ResultPairs:
+def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
     """Return the results with the largest values, the largest first. Equal ones are in the order of
     their keys, if these have one. NaN comes after all numbers, and None last. At most some
     thousands are in memory at a time.
@@ -117,14 +111,14 @@ def largest(results: Iterable[tuple[Any, Any]], many: int) -> ResultPairs:
     """
     best: ResultPairs = []
     results = iter(results)
-    while some := list(islice(results, max(many, RESULTS_AT_A_TIME))):
-        if len(best) == many and {int}.issuperset(type(value) for _, value in (best[-1], *some)):
+    while batch := list(islice(results, max(count, RESULTS_AT_A_TIME))):
+        if len(best) == count and {int}.issuperset(type(value) for _, value in (best[-1], *batch)):
             least = best[-1][1]
-            some = [pair for pair in some if pair[1] >= least]
-        best += some
+            batch = [pair for pair in batch if pair[1] >= least]
+        best += batch
         with contextlib.suppress(IncomparableError):
             best = in_order(best, itemgetter(0))
-        nothing = [pair for pair in best if pair[1] is None]
+        nones = [pair for pair in best if pair[1] is None]
         nans = [pair for pair in best if is_nan(pair[1])]
         numbers = [pair for pair in best if not (pair[1] is None or is_nan(pair[1]))]
         try:
@@ -133,7 +127,7 @@ def largest(results: Iterable[tuple[Any, Any]], many: int) -> ResultPairs:
             raise OutputError(
                 f"--top: the results cannot be ranked: {error}. Run it without --top"
             ) from error
-        best = (ordered + nans + nothing)[:many]
+        best = (ordered + nans + nones)[:count]
     return best
 
 
@@ -152,14 +146,14 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
         try:
             out.write(text)
         except UnicodeEncodeError:
-            letters = out.encoding
+            encoding = out.encoding
             if as_json:
-                out.write(_BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text))
+                out.write(_BEYOND_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text))
             else:
-                out.write(text.encode(letters, "backslashreplace").decode(letters))
+                out.write(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
-def write_account(job: JobHandle, out: TextIO) -> None:
+def write_summary(job: JobHandle, out: TextIO) -> None:
     """Write the job's counters, and the records and keys that it has left out."""
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")

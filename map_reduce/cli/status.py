@@ -1,15 +1,26 @@
-"""Formats the output of ``map-reduce status``."""
+"""The command ``map-reduce status``."""
 
 from __future__ import annotations
 
+import argparse
 import json
 from typing import Any
 
-from map_reduce.client.cluster.status import ClusterStatus, column_of, missed, phase_text
-from map_reduce.messages import (
-    JobLine,
-    NodeStatus,
+from map_reduce.client.cluster.status import (
+    ClusterStatus,
+    cluster_status,
+    column_of,
+    missed,
+    phase_text,
 )
+from map_reduce.messages import JobLine, NodeStatus
+
+SMALL_RING_WARNINGS = {
+    0: "no node answers",
+    1: "one node: if it fails, its jobs are lost",
+    2: "two nodes: if one fails, some of the jobs are lost",
+    3: "fewer than five nodes: no job is lost if one fails, but some can be if two fail at once",
+}
 
 
 def status_json(status: ClusterStatus) -> str:
@@ -60,14 +71,6 @@ def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
     }
 
 
-LITTLE_SAFETY = {
-    0: "no node answers",
-    1: "one node: if it fails, its jobs are lost",
-    2: "two nodes: if one fails, some of the jobs are lost",
-    3: "fewer than five nodes: no job is lost if one fails, but some can be if two fail at once",
-}
-
-
 def status_text(status: ClusterStatus) -> str:
     """Return a table for people, and what the size of the ring means for safety."""
     size = len(status.nodes)
@@ -112,7 +115,7 @@ def status_text(status: ClusterStatus) -> str:
         if counted:
             lines.append(f"    {'; '.join(counted)}")
     if size < 5:
-        lines += ["", LITTLE_SAFETY[min(size, 3)]]
+        lines += ["", SMALL_RING_WARNINGS[min(size, 3)]]
     return "\n".join(lines)
 
 
@@ -121,3 +124,10 @@ def _up_text(seconds: float) -> str:
         if seconds >= 2 * length_s:
             return f"{seconds // length_s:.0f} {unit}"
     return f"{seconds:.0f} s"
+
+
+def show_status(options: argparse.Namespace) -> int:
+    """Print the nodes of a cluster and their jobs."""
+    status = cluster_status(options.address, options.certs_folder)
+    print(status_json(status) if options.json else status_text(status))
+    return 0

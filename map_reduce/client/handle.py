@@ -345,7 +345,7 @@ class JobHandle(InRing):
         them, it has the type ``Int64``.
         """
         table = self.to_arrow(names, timeout_s)
-        from map_reduce.writers.arrow_arrays import to_pandas  # needs pyarrow, which is there now
+        from map_reduce.writers.pandas_frames import to_pandas  # needs pyarrow, which is there now
 
         return to_pandas(table)
 
@@ -407,7 +407,7 @@ class JobHandle(InRing):
         """
         from map_reduce.client.results.destinations import place_of, warn_of_name
         from map_reduce.client.results.save import save, save_written
-        from map_reduce.writers.text import check_format
+        from map_reduce.writers.formats import check_format
 
         if format:
             check_format(format)

@@ -43,14 +43,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
-from map_reduce.counters import counting, pausing, telling
-from map_reduce.errors import (
-    ClusterError,
-    InputError,
-    MapError,
-    MapReduceError,
-    ReduceError,
-)
+from map_reduce.counters import counting, telling
+from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
 from map_reduce.execution.bad_records import Guard, GuardedMapSide, GuardedReduceSide
 from map_reduce.execution.batches import Batch, batches_of, lumps_of, name_of, origin_of
 from map_reduce.execution.doubts import UnconfirmedRecords
@@ -117,6 +111,7 @@ from map_reduce.messages.work import (
     size_bytes_of,
 )
 from map_reduce.pickling import dumps
+from map_reduce.util.record_clock import pausing
 
 # ------------------------------------------------------------------ the attempt
 

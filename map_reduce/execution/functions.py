@@ -11,16 +11,15 @@ from typing import Any, BinaryIO, Literal, NamedTuple
 
 from map_reduce import reducers
 from map_reduce.counters import Begun, PerTask, PlainSum, nothing_more
-from map_reduce.errors import (
-    FunctionError,
-)
+from map_reduce.errors import FunctionError
 from map_reduce.execution.failures import let_go, memory_advice
 from map_reduce.execution.shuffle.disk_list import Values
 from map_reduce.execution.shuffle.serialization import load, read_iterator
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival
 from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
-from map_reduce.writers.text import line_of, split_format
+from map_reduce.writers.formats import split_format
+from map_reduce.writers.text import line_of
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""

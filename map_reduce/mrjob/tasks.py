@@ -33,7 +33,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from map_reduce.counters import Begun, PerTask, beginning, origin
+from map_reduce.counters import Begun, PerTask, origin
 from map_reduce.mrjob.commands import SentFiles, SetupCommands, enter
 from map_reduce.mrjob.compat import variables_of
 from map_reduce.mrjob.options import joined_variables
@@ -57,6 +57,7 @@ from map_reduce.mrjob.stages import (
 )
 from map_reduce.mrjob.step import MRStep
 from map_reduce.readers.storage.local import is_address
+from map_reduce.util.record_clock import beginning
 
 if TYPE_CHECKING:
     from map_reduce.mrjob.job import MRJob

@@ -81,20 +81,20 @@ def _one_by_one(
             yield None
 
 
-def simplified(rows: Any) -> Any:
+def simplify(rows: Any) -> Any:
     """Return a record batch or table with the same values, in types that convert faster.
 
     Dictionaries are decoded, and nanoseconds become microseconds in columns where this is exact.
     """
     fields, columns = [], []
     for field, column in zip(rows.schema, rows.columns, strict=True):
-        columns.append(simplified_column(column))
+        columns.append(simplify_column(column))
         fields.append(field.with_type(columns[-1].type))
     return type(rows).from_arrays(columns, schema=pa.schema(fields))
 
 
-def simplified_column(column: Any) -> Any:
-    """Do what :func:`simplified` does, for one column."""
+def simplify_column(column: Any) -> Any:
+    """Do what :func:`simplify` does, for one column."""
     kind = _simple_type(column.type)
     try:
         return column if kind == column.type else column.cast(kind)
@@ -116,9 +116,6 @@ def _simple_type(kind: Any) -> Any:
     return kind
 
 
-# ---------------------------------------------------------------------- converters
-
-
 def _as_py(scalar: Any) -> Any:
     return scalar.as_py()
 
@@ -128,59 +125,73 @@ def _converter(column: _Column, field: Any) -> Converter | None:
     kind, metadata = field.type, field.metadata or {}
     if isinstance(kind, pa.BaseExtensionType):
         serialize = getattr(kind, "__arrow_ext_serialize__", bytes)
-        of_storage = _of_extension(column, kind.extension_name, serialize(), kind.storage_type)
-        return None if of_storage is None else _nullable(lambda scalar: of_storage(scalar.value))
+        convert_storage = _extension_converter(
+            column, kind.extension_name, serialize(), kind.storage_type
+        )
+        return (
+            None
+            if convert_storage is None
+            else _nullable(lambda scalar: convert_storage(scalar.value))
+        )
     if name := metadata.get(b"ARROW:extension:name"):  # this process has not registered the type
         parameters = metadata.get(b"ARROW:extension:metadata", b"")
-        return _of_extension(column, name.decode(), parameters, kind)
-    return _of_type(column, kind)
+        return _extension_converter(column, name.decode(), parameters, kind)
+    return _type_converter(column, kind)
 
 
 def _nullable(convert: Converter) -> Converter:
     return lambda scalar: convert(scalar) if scalar.is_valid else None
 
 
-def _of_extension(column: _Column, name: str, parameters: bytes, storage: Any) -> Converter | None:
+def _extension_converter(
+    column: _Column, name: str, parameters: bytes, storage: Any
+) -> Converter | None:
     """Return the converter for the stored values of an extension type."""
     if types.is_dictionary(storage):
-        of_value = _of_extension(column, name, parameters, storage.value_type)
-        return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
-    of_storage = _of_type(column, storage)
+        convert_value = _extension_converter(column, name, parameters, storage.value_type)
+        return (
+            None if convert_value is None else _nullable(lambda scalar: convert_value(scalar.value))
+        )
+    convert_storage = _type_converter(column, storage)
     if name == "pandas.period":
         return _nullable(partial(_period, column, json.loads(parameters)["freq"]))
     if name == "pandas.interval":
         return _nullable(
-            partial(_interval, column, json.loads(parameters)["closed"], of_storage or _as_py)
+            partial(_interval, column, json.loads(parameters)["closed"], convert_storage or _as_py)
         )
     if name == "arrow.uuid":
         return _nullable(lambda scalar: uuid.UUID(bytes=scalar.as_py()))
     if name == "arrow.bool8":
         return _nullable(lambda scalar: bool(scalar.as_py()))
-    return of_storage
+    return convert_storage
 
 
-def _of_type(column: _Column, kind: Any) -> Converter | None:
+def _type_converter(column: _Column, kind: Any) -> Converter | None:
     if types.is_time(kind):
         return _nullable(partial(_time, column, _NANOSECONDS[kind.unit]))
     if (types.is_timestamp(kind) or types.is_duration(kind)) and kind.unit == "ns":
         return _nullable(partial(_with_nanoseconds, column, _simple_type(kind)))
     if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
-        of_value = _converter(column, pa.field("", kind.value_type))
-        return None if of_value is None else _nullable(lambda scalar: of_value(scalar.value))
+        convert_value = _converter(column, pa.field("", kind.value_type))
+        return (
+            None if convert_value is None else _nullable(lambda scalar: convert_value(scalar.value))
+        )
     fields = [kind.field(at) for at in range(kind.num_fields)]
-    found = [_converter(column, field) for field in fields]
-    if not any(found):
+    converters = [_converter(column, field) for field in fields]
+    if not any(converters):
         return None
-    inner = [convert or _as_py for convert in found]
+    inner = [convert or _as_py for convert in converters]
     if types.is_struct(kind):
         return _nullable(partial(_struct, [field.name for field in fields], inner))
     if types.is_union(kind):
         by_code = dict(zip(kind.type_codes, inner, strict=True))
         return _nullable(lambda scalar: by_code[scalar.type_code](scalar.value))
-    [of_item] = inner
+    [convert_item] = inner
     if types.is_map(kind):
-        return _nullable(lambda scalar: [tuple(of_item(pair).values()) for pair in scalar.values])
-    return _nullable(lambda scalar: [*map(of_item, scalar.values)])
+        return _nullable(
+            lambda scalar: [tuple(convert_item(pair).values()) for pair in scalar.values]
+        )
+    return _nullable(lambda scalar: [*map(convert_item, scalar.values)])
 
 
 def _struct(names: list[str], converters: list[Converter], scalar: Any) -> dict[str, Any]:
@@ -211,5 +222,7 @@ def _period(column: _Column, frequency: str, scalar: Any) -> Any:
     return column.pandas_value(column.name, object, "Period", scalar.as_py(), frequency)
 
 
-def _interval(column: _Column, closed: str, of_ends: Converter, scalar: Any) -> Any:
-    return column.pandas_value(column.name, object, "Interval", *of_ends(scalar).values(), closed)
+def _interval(column: _Column, closed: str, convert_ends: Converter, scalar: Any) -> Any:
+    return column.pandas_value(
+        column.name, object, "Interval", *convert_ends(scalar).values(), closed
+    )

@@ -19,7 +19,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from map_reduce.messages.work import TextFormat
-from map_reduce.readers.lines import PieceAt, decode_leniently, line_ends, lines_backwards, quotes
+from map_reduce.readers.line_endings import line_ends, lines_backwards, quote_finder
+from map_reduce.readers.lines import PieceAt, decode_leniently
 
 SHORT_ROWS_MIN = 5
 """Lines with too few cells are weak evidence of rows, so a cell needs at least this many."""
@@ -31,7 +32,7 @@ class QuotedFields:
     def __init__(self, format: TextFormat) -> None:
         self._format = format
         self._ends = line_ends(format)
-        self._quote = quotes(format).mark
+        self._quote = quote_finder(format).mark
         separator = format.rows.separator or ","
         spaces = " *" if len(separator) > 1 else ""
         line_start = rf"\ufeff*(?:{re.escape(format.line_end)}|\Z)"
@@ -96,21 +97,21 @@ def with_doubled_quotes(
     escape = re.escape(format.rows.escape)
     starts = ["(?<![^\r\n])(?:\xef\xbb\xbf)*"]
     for separator in separators:
-        sign = separator[0].encode(format.encoding, "replace").decode("latin-1")
-        starts.append(f"(?<={re.escape(sign)})" + " *" * (len(separator) > 1))
+        delimiter = separator[0].encode(format.encoding, "replace").decode("latin-1")
+        starts.append(f"(?<={re.escape(delimiter)})" + " *" * (len(separator) > 1))
     plain = f'[^"{escape}]*'
     pattern = f'((?:{"|".join(starts)})")({plain}(?:(?:""|{escape}.?){plain})*)("?)'
     field = re.compile(pattern.encode("latin-1"), re.DOTALL)
     escaped = re.compile(f'{escape}(["{escape}])'.encode())
     is_open = False
 
-    def unescape(found: re.Match[bytes]) -> bytes:
-        return b'""' if found[1] == b'"' else found[1]
+    def unescape(match: re.Match[bytes]) -> bytes:
+        return b'""' if match[1] == b'"' else match[1]
 
-    def convert(found: re.Match[bytes]) -> bytes:
+    def convert(match: re.Match[bytes]) -> bytes:
         nonlocal is_open
-        is_open = not found[3]
-        return found[1] + escaped.sub(unescape, found[2]) + found[3]
+        is_open = not match[3]
+        return match[1] + escaped.sub(unescape, match[2]) + match[3]
 
     for data, bytes_in in pieces:
         opening = b'"' if is_open else b""
@@ -126,7 +127,7 @@ def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
     Args:
         columns: the number of columns of the table; 0 if that is unknown.
     """
-    sign = separator[0]
+    delimiter = separator[0]
     for index, cell in enumerate(row):
         if "\n" not in cell:
             continue
@@ -135,8 +136,8 @@ def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
         if not has_separators(cell, separator):
             continue
         first, *middle, last = cell.split("\n")
-        outer = [index + first.count(sign) + 1, last.count(sign) + len(row) - index]
-        widths = Counter(outer + [line.count(sign) + 1 for line in middle if line])
+        outer = [index + first.count(delimiter) + 1, last.count(delimiter) + len(row) - index]
+        widths = Counter(outer + [line.count(delimiter) + 1 for line in middle if line])
         for width in (columns or widths.most_common(1)[0][0], len(row)):
             fitting = sum(lines for cells, lines in widths.items() if 1 < cells <= width)
             if max(outer) <= width and (

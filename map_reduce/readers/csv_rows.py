@@ -13,91 +13,59 @@ import csv
 import re
 import sys
 import warnings
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain, count, islice, pairwise, repeat
+from itertools import chain, pairwise, repeat
 from operator import add
 from typing import Any
 
 import msgspec
 
 from map_reduce.counters import STRAY_QUOTES, counter
-from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
+from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.readers.csv_dialect import (
+    BYTE_ORDER_MARK,
+    END_SENTINEL,
+    NO_QUOTES_ADVICE,
+    csv_reader,
+    long_fields,
+)
+from map_reduce.readers.csv_header import HEADER_LINES_MAX, detect_header
 from map_reduce.readers.csv_quotes import (
     QuotedFields,
     has_separators,
     swallows_rows,
     with_doubled_quotes,
 )
-from map_reduce.readers.csv_separator import (
-    QUOTED_TO_END,
-    SEPARATORS,
-    csv_reader,
-    detect_separator,
-    with_space,
-)
-from map_reduce.readers.lines import (
-    LOOK_BYTES,
-    FoundRecords,
-    LineEnds,
-    Lines,
-    PieceAt,
-    RecordKind,
-    Undecodable,
-    bad_record,
-    decode_leniently,
-    is_safe,
-    line_ends,
-    quotes,
-    readable,
-)
+from map_reduce.readers.line_endings import LineEnds, quote_finder
+from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 
 ROW_LINES_MAX = 1 << 20
+
+
 ROW_BYTES_MAX = 64 << 20
-HEADER_LINES_MAX = 100
-LINES_BELOW_TITLE = 20
-SAMPLE_LINES = 200
+
+
 COLUMNS_IN_CODE_MAX = 200
-FIELD_LETTERS_MAX = 1 << 30
-LINES_AT_ONCE = 1 << 9
 
-_SPACED = [f"{sign} " for sign in SEPARATORS]
-_UNUSUAL_SEPARATORS = "^:~¦§\x01\x1f"
-_EMPTY = f" \r\n{SEPARATORS}"
-"""The characters of an empty row. Spreadsheets write rows that contain only separators."""
 
-_MARK = "\ufeff"
-"""A byte-order mark, which some programs write twice."""
+BATCH_LINES = 1 << 9
+
 
 _END_OF_DOS = "\x1a"
 """What Windows' copy command writes at the end of joined files."""
 
-_QUOTED = re.compile(r'"[^"]*"')
-_OTHERS = {
-    '{"': ("JSON", "Pass JsonLines(…)"),
-    "[{": ("JSON", "Pass JsonArray(…)"),
-    "<!doctype": ("a web page", "It may be the error or login page of a download"),
-    "<html": ("a web page", "It may be the error or login page of a download"),
-    "<table": ("a web page", "Save it as CSV, for example from a spreadsheet"),
-    "<?xml": ("XML", "It may be the error message of a download"),
-}
-_OTHER = re.compile("|".join(map(re.escape, _OTHERS)), re.IGNORECASE)
-"""The beginnings of files that are sometimes taken for CSV. With one line, they would seem to be a
-table without rows."""
 
-_ESCAPED = csv.Error("quotes follow a backslash; pass Csv(…, escape='\\\\') or --escape '\\'")
-_CONTINUED = csv.Error(
+_ESCAPED_QUOTE = csv.Error("quotes follow a backslash; pass Csv(…, escape='\\\\') or --escape '\\'")
+
+
+_TEXT_AFTER_QUOTE = csv.Error(
     "text follows a quoted field; if quotes are text in this file, pass Csv(…, quotes=False) or "
     "--no-quotes"
 )
-
-_IF_TEXT = "If quotes are text in this file, pass Csv(…, quotes=False) or --no-quotes"
-
-_END = "\x1eend"
-"""Added after the last line, so that csv shows whether a row has ended there."""
 
 
 class CsvRows(RecordKind):
@@ -112,7 +80,7 @@ class CsvRows(RecordKind):
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        return after_header(first, format, start, path)
+        return detect_header(first, format, start, path)
 
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
@@ -128,11 +96,11 @@ class CsvRows(RecordKind):
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
+    ) -> Iterator[NumberedRecords]:
         return CsvReader(lines).read(super().read(lines, pieces, first_line))
 
     def sign(self, format: TextFormat) -> LineEnds | None:
-        return quotes(format) if self.rows.quoted else None
+        return quote_finder(format) if self.rows.quoted else None
 
     def skip(
         self, lines: Iterator[bytes], format: TextFormat, before: Iterable[bytes]
@@ -149,194 +117,6 @@ class CsvRows(RecordKind):
         return size_bytes, skipped
 
 
-def after_header(
-    first: bytes, format: TextFormat, start: int, path: str
-) -> tuple[TextFormat, int, int]:
-    """The format with the columns from the first CSV row, and the byte and line after that row.
-
-    Raises:
-        InputEncodingError, InputUnreadableError: see :func:`map_reduce.readers.kinds.begin`.
-    """
-    rows = format.rows
-    ends = line_ends(format)
-    if ends.carries or (rows.escape and not _has_bytes(rows.escape, format)):
-        raise InputEncodingError(
-            f"CSV{' with escape=' if rows.escape else ''} in {format.encoding} cannot be read; "
-            f"save {path!r} in UTF-8, for example with iconv"
-        )
-    format = _with_row_end(first[start:], format)
-    ends = line_ends(format)
-    taken: list[int] = []
-
-    def pieces_from(position: int) -> Iterable[PieceAt]:
-        pieces = ((line, len(line)) for line in ends.lines(first[position:]))
-        if not (rows.escape and rows.quoted):
-            return pieces
-        return with_doubled_quotes(pieces, format, [rows.separator] if rows.separator else _SPACED)
-
-    def texts() -> Iterator[str]:
-        lines = Lines(path, format, start)
-        for line, size_bytes in pieces_from(start):
-            taken.append(size_bytes)
-            yield from (f"{text}\n" for text in lines.decoded(line))
-
-    left = texts()
-    line = next(islice(left, rows.skip, None), "")
-    separator = rows.separator
-    if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):  # as written by Excel
-        separator, line = separator or line[4], next(left, "")
-    while line and not line.strip(_EMPTY):
-        line = next(left, "")
-    if not line and len(first) >= LOOK_BYTES:
-        raise InputUnreadableError(
-            f"{path!r} begins with {len(taken)} lines without a row; remove these lines"
-        )
-    if not line:
-        return format, start + sum(taken), len(taken)
-    number = len(taken) - 1
-    if found := _OTHER.match(line):
-        what, advice = _OTHERS[found[0].lower()]
-        raise InputUnreadableError(
-            f"{path!r} is not CSV but {what}: {shortened(line.strip())!r}. {advice}"
-        )
-    where = f"line {number} of {path!r}"
-    sample = [
-        decode_leniently(data, format).rstrip("\r\n").lstrip(_MARK) + "\n"
-        for data, _ in islice(pieces_from(start + sum(taken[:-1])), SAMPLE_LINES)
-    ]
-    if not separator:
-        with _long_fields():
-            separator = detect_separator(sample, rows, path, number)
-    header = rows.header or rows.columns
-    if rows.named and not header:
-        separator = with_space(separator, line)
-        header = _read_header(chain((line.lstrip(_MARK),), left), separator, rows.quoted, where)
-        columns = _column_names(header, where)
-        if start + sum(taken) >= LOOK_BYTES and not first.endswith(ends.mark):
-            raise InputUnreadableError(
-                f"the names of the columns in {where} do not end within the first "
-                f"{LOOK_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
-            )
-    else:
-        columns = _numbered_repeats(rows.columns)
-        taken.pop()  # the first row, which was only inspected
-    size_bytes, lines = sum(taken), len(taken)
-    if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
-        below = zip(count(lines), sample[lines - number :])
-        _check_no_title(columns[0], below, separator, f"{where} (counted from 0)")
-    settled = msgspec.structs.replace(
-        rows,
-        separator=separator,
-        columns=columns,
-        skip=0,
-        header=() if header == columns else header,
-    )
-    return msgspec.structs.replace(format, rows=settled), start + size_bytes, lines
-
-
-def _has_bytes(sign: str, format: TextFormat) -> bool:
-    """Whether this ASCII character can be found in the text's bytes."""
-    return len(line_ends(format).mark) == 1 and is_safe(
-        msgspec.structs.replace(format, line_end=sign)
-    )
-
-
-def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
-    """Detect rows that end with ``\\r``, although lines within a cell end with ``\\n``: so Excel
-    saves "CSV (Macintosh)"."""
-    line = text[: line_ends(format).first(text)].decode(format.encoding, "replace")
-    if format.line_end != "\n" or "\r" not in line[:-2] or not format.rows.quoted:
-        return format
-    unquoted = QUOTED_TO_END.sub("", text.decode(format.encoding, "replace"))
-    if "\n" in unquoted or "\r" not in unquoted:
-        return format
-    return msgspec.structs.replace(format, line_end="\r")
-
-
-def _check_no_title(
-    name: str, below: Iterator[tuple[int, str]], separator: str, where: str
-) -> None:
-    """Check that a row with one cell is no title: the rows ``below`` have one, too, and no unusual
-    sign separates columns in all of them.
-
-    Raises:
-        InputUnreadableError: it is a title, or there is such a sign.
-    """
-    lines = [
-        (number, _QUOTED.sub("", line))
-        for number, line in islice(below, LINES_BELOW_TITLE)
-        if line.strip(_EMPTY)
-    ]
-    for sign in SEPARATORS:
-        rows = [(number, line.count(sign)) for number, line in lines]
-        while rows and not rows[0][1]:  # more lines of the title
-            del rows[0]
-        alike = [signs for _, signs in rows if signs == rows[0][1]]
-        if len(alike) > 1 and len(alike) >= len(rows) - 1:  # the last can be a remark
-            number, signs = rows[0]
-            raise InputUnreadableError(
-                f"{where} names one column, {shortened(name)!r}, but the rows below have "
-                f"{signs + 1}, separated by {sign!r}. If this line is a title, and line {number} "
-                f"names the columns, pass Csv(…, skip_lines={number}) or --skip-lines {number}; if "
-                f"there is only one column, pass separator={separator!r}"
-            )
-    for sign in _UNUSUAL_SEPARATORS:
-        signs = name.count(sign)
-        if signs and lines and all(line.count(sign) == signs for _, line in lines):
-            raise InputUnreadableError(
-                f"{where} names one column, {shortened(name)!r}. If {sign!r} separates columns, "
-                f"pass Csv(…, separator={sign!r}) or --separator {sign!r}; if there is only one "
-                f"column, pass separator={separator!r}"
-            )
-
-
-def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str) -> tuple[str, ...]:
-    """Return the cells of the first row, and take no more lines than it has."""
-    reader = csv_reader(chain(lines, (_END,)), separator, quoted=quoted)
-    try:
-        cells: list[str] = next(reader)
-    except csv.Error as error:
-        raise InputUnreadableError(f"{where} is not a valid row of CSV: {error}") from error
-    if reader.line_num > HEADER_LINES_MAX or cells[-1].endswith(_END):
-        raise InputUnreadableError(f"{where} has a quoted field without an end. {_IF_TEXT}")
-    if swallows_rows(cells, separator, 0):
-        raise InputUnreadableError(
-            f"{where} has a quoted name that seems to contain rows. {_IF_TEXT}; if it is a name, "
-            "pass skip_lines= and header=[…]"
-        )
-    return tuple(cells)
-
-
-def _column_names(header: Sequence[str], where: str) -> tuple[str, ...]:
-    """Return the names without spaces around them, unless only these tell two names apart."""
-    written = list(header)
-    while written and not written[-1]:
-        written.pop()
-    uses = Counter(name.strip() for name in written)
-    names = [name.strip() if uses[name.strip()] == 1 else name for name in written]
-    twice = [name for name, count in Counter(names).items() if count > 1]
-    if not names or twice:
-        what = f"names {len(names)} columns, several of them {twice[0]!r}" if names else "is empty"
-        raise InputUnreadableError(
-            f"{where}, which should name the columns, {what}; to name them yourself, pass "
-            "Csv(…, skip_lines=1, header=[…]); if this line is a title above the names, pass "
-            "skip_lines=1"
-        )
-    return tuple(names)
-
-
-def _numbered_repeats(names: Sequence[str]) -> tuple[str, ...]:
-    """Make the user's names unique: of equal ones, all but the last get a number, as in ``x.1``."""
-    uses_left, used = Counter(names), set(names)
-    unique = []
-    for name in names:
-        uses_left[name] -= 1
-        numbered = (f"{name}.{number}" for number in count(1))
-        unique.append(next(one for one in numbered if one not in used) if uses_left[name] else name)
-        used.add(unique[-1])
-    return tuple(unique)
-
-
 def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
     """Yield the same bytes, cut at ends of rows.
 
@@ -344,32 +124,29 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
         InputUnreadableError: a row is too long.
     """
     fields = QuotedFields(lines.format)
-    held: list[bytes] = []
-    held_bytes = cut = before = 0
+    pending: list[bytes] = []
+    pending_bytes = cut = before = 0
     is_open = False
     for data, bytes_in in lines.whole(pieces):
         # More text follows, so it has to be cut. The end of a text always ends a row.
         if cut:
-            last = held.pop()
-            yield b"".join((*held, memoryview(last)[:cut])), before
-            held, held_bytes = [last[cut:]], len(last) - cut
-        if held_bytes > ROW_BYTES_MAX:
+            last = pending.pop()
+            yield b"".join((*pending, memoryview(last)[:cut])), before
+            pending, pending_bytes = [last[cut:]], len(last) - cut
+        if pending_bytes > ROW_BYTES_MAX:
             raise InputUnreadableError(
                 f"{lines.path!r} has a quoted field without an end in {ROW_BYTES_MAX >> 20} MiB"
             )
-        held.append(data)
-        held_bytes += len(data)
+        pending.append(data)
+        pending_bytes += len(data)
         cut, is_open = fields.last_row_end(data, is_open)
         before = bytes_in
-    if held:
-        yield b"".join(held), before
-
-
-# ---------------------------------------------------------------------- reading
+    if pending:
+        yield b"".join(pending), before
 
 
 class CsvReader:
-    """Reads rows as dicts by column names, or as lists."""
+    """Parses lines to rows, as dicts by column names, or as lists."""
 
     def __init__(self, lines: Lines) -> None:
         rows = lines.format.rows
@@ -382,88 +159,92 @@ class CsvReader:
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
-        self._dicts = _maker_of_dicts(rows.columns)
+        self._to_dicts = _dict_builder(rows.columns)
 
-    def read(self, numbered: Iterator[FoundRecords]) -> Iterator[FoundRecords]:
-        held: list[Any] = []  # lines whose first row may be incomplete
-        first = tried = letters = bytes_in = 0
+    def read(self, numbered: Iterator[NumberedRecords]) -> Iterator[NumberedRecords]:
+        pending: list[Any] = []  # lines whose first row may be incomplete
+        first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
-        for numbers, lines, bytes_in in _few_at_a_time(_without_marks(numbered)):
-            if not held:
+        for numbers, lines, bytes_in in _in_small_batches(_without_marks(numbered)):
+            if not pending:
                 first = numbers[0]
-            held += lines
-            if tried:  # a quoted field goes on, up to the next quote
-                letters += sum(map(len, lines))
+            pending += lines
+            if parsed_lines:  # a quoted field goes on, up to the next quote
+                characters += sum(map(len, lines))
                 can_end = can_end or any(type(line) is not str or '"' in line for line in lines)
-                is_endless = len(held) > ROW_LINES_MAX or letters > ROW_BYTES_MAX
+                is_endless = len(pending) > ROW_LINES_MAX or characters > ROW_BYTES_MAX
                 if not can_end and is_endless:
                     break
-                if not (can_end and (len(held) >= 2 * tried or is_endless)):
+                if not (can_end and (len(pending) >= 2 * parsed_lines or is_endless)):
                     continue  # so that a long row is not parsed again for each line
-            keys, values, used = self._parsed(held, first)
+            keys, values, used = self._parse(pending, first)
             if values:
                 yield keys, values, bytes_in
-            held, first = held[used:], first + used
-            tried, letters, can_end = len(held), sum(map(len, held)), False
-            is_endless = tried > ROW_LINES_MAX or letters > ROW_BYTES_MAX
+            pending, first = pending[used:], first + used
+            parsed_lines, characters, can_end = len(pending), sum(map(len, pending)), False
+            is_endless = parsed_lines > ROW_LINES_MAX or characters > ROW_BYTES_MAX
             if is_endless:
                 break
-        if held and can_end:
-            keys, values, used = self._parsed(held, first)
+        if pending and can_end:
+            keys, values, used = self._parse(pending, first)
             if values:
                 yield keys, values, bytes_in
-            held, first = held[used:], first + used
-        if held:
+            pending, first = pending[used:], first + used
+        if pending:
             bound = f" in {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
             raise InputUnreadableError(
                 f"line {first} of {self._lines.path} (counted from 0) has a quoted field without "
-                f"an end{bound}: {shortened(str(held[0]))!r}. {_IF_TEXT}; "
+                f"an end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
 
-    def _parsed(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
+    def _parse(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
         """Parse the rows that end in these lines. Also returns how many lines they take."""
         bad = {}
         if self._lines.keep_bad:
             bad = {at: line for at, line in enumerate(lines) if type(line) is Undecodable}
         encoding = self._lines.format.encoding
-        texts = [readable(line, encoding).lstrip(_MARK) for line in lines] if bad else lines
-        rows, ends = self._rows(texts, first)
+        texts = (
+            [readable_text(line, encoding).lstrip(BYTE_ORDER_MARK) for line in lines]
+            if bad
+            else lines
+        )
+        rows, ends = self._parse_rows(texts, first)
         rows.pop()  # it contains the end mark
         used = ends[-2] if len(ends) > 1 else 0
         numbers: Sequence[int] = range(first, first + used)
         if len(rows) < used:
             numbers = [first, *(first + end for end in ends[:-2])]
-        if not bad and (plain := self._plain(rows)) is not None:
+        if not bad and (plain := self._finish_regular(rows)) is not None:
             return numbers, plain, used
         keys: list[int] = []
         values: list[Any] = []
         for number, end, row in zip(numbers, ends, rows, strict=False):
             start = number - first
             damaged = [bad[at] for at in range(start, end) if at in bad] if bad else []
-            value = damaged[0] if damaged else self._value(row, number, texts[start])
+            value = damaged[0] if damaged else self._finish_row(row, number, texts[start])
             if value is not None:
                 keys.append(number)
                 values.append(value)
         return keys, values, used
 
-    def _rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
+    def _parse_rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
         """All rows or errors in their place, and for each the number of lines to its end."""
         has_faults = False
-        with _long_fields():
-            reader = self._reader(chain(texts, (_END,)), strict=True)
+        with long_fields():
+            reader = self._reader(chain(texts, (END_SENTINEL,)), strict=True)
             try:
-                found = list(reader)
-                if len(found) == reader.line_num:  # each row is one line
-                    return found, range(1, len(found) + 1)
+                parsed = list(reader)
+                if len(parsed) == reader.line_num:  # each row is one line
+                    return parsed, range(1, len(parsed) + 1)
             except csv.Error as error:
                 has_faults = "end of data" not in str(error)  # the last row continues
         ended = map(add, texts, repeat("\n"))
-        reader = self._reader(chain(ended, (_END,)))
+        reader = self._reader(chain(ended, (END_SENTINEL,)))
         rows: list[Any] = []
         ends: list[int] = []
-        with _long_fields():
+        with long_fields():
             try:
                 for row in reader:
                     rows.append(row)
@@ -473,7 +254,7 @@ class CsvReader:
         if has_faults:
             for at, (start, end) in enumerate(pairwise([0, *ends[:-1]])):
                 if type(rows[at]) is list:
-                    rows[at] = self._fault("\n".join(texts[start:end])) or rows[at]
+                    rows[at] = self._quote_error("\n".join(texts[start:end])) or rows[at]
         self._check_quotes(rows[:-1], ends, first)
         return rows, ends
 
@@ -492,7 +273,7 @@ class CsvReader:
                 except csv.Error as error:
                     rows.append(error)
                 ends.append(end)
-        return [*rows, [_END]], [*ends[1:], len(texts) + 1]
+        return [*rows, [END_SENTINEL]], [*ends[1:], len(texts) + 1]
 
     def _check_quotes(self, rows: list[Any], ends: Sequence[int], first: int) -> None:
         """Warn of the first row that seems to contain other rows between stray quotes."""
@@ -505,22 +286,23 @@ class CsvReader:
                 return
         for row, start, end in zip(rows, chain((0,), ends), ends, strict=False):
             if end - start > 1 and (
-                row is _CONTINUED or (type(row) is list and swallows_rows(row, separator, columns))
+                row is _TEXT_AFTER_QUOTE
+                or (type(row) is list and swallows_rows(row, separator, columns))
             ):
                 self._has_warned = True
                 _warn_of_stray_quotes(self._lines.path, first + start, first + end - 1)
                 return
 
-    def _fault(self, text: str) -> csv.Error | None:
+    def _quote_error(self, text: str) -> csv.Error | None:
         """What is wrong with the quotes in a row, which the csv module would remove."""
-        sign = re.escape(self._separator[0])
-        for tried in (text, re.sub(rf'" +(?={sign}|$)', '"', text)):
-            with _long_fields(), suppress(csv.Error):
-                list(self._reader([tried], strict=True))
+        delimiter = re.escape(self._separator[0])
+        for variant in (text, re.sub(rf'" +(?={delimiter}|$)', '"', text)):
+            with long_fields(), suppress(csv.Error):
+                list(self._reader([variant], strict=True))
                 return None
-        return _ESCAPED if '\\"' in text else _CONTINUED
+        return _ESCAPED_QUOTE if '\\"' in text else _TEXT_AFTER_QUOTE
 
-    def _plain(self, rows: list[Any]) -> list[Any] | None:
+    def _finish_regular(self, rows: list[Any]) -> list[Any] | None:
         """Finish all rows, if each has all columns and none is empty."""
         try:
             width = len(self._columns) or max(map(len, rows), default=0)
@@ -531,17 +313,17 @@ class CsvReader:
                 or not (self._named or set(map(len, rows)) <= {width})
             ):
                 return None
-            finished = self._finished(rows)
+            finished = self._finish(rows)
             self._has_rows = self._has_rows or bool(rows)
             return finished
         except (TypeError, ValueError):  # there are errors, or rows with another number of columns
             return None
 
-    def _finished(self, rows: list[list[str]]) -> list[Any]:
+    def _finish(self, rows: list[list[str]]) -> list[Any]:
         """Make dicts if columns are named. Raises ValueError for a wrong number of columns."""
-        return self._dicts(rows) if self._named else rows
+        return self._to_dicts(rows) if self._named else rows
 
-    def _value(self, row: Any, number: int, text: str) -> Any:
+    def _finish_row(self, row: Any, number: int, text: str) -> Any:
         """Finish one row. Returns None for an empty one, which can have separators."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
@@ -553,18 +335,18 @@ class CsvReader:
         ):
             return None
         if width and (any(row[width:]) or len(row) == 1 < width):
-            why = (
+            reason = (
                 f"has a different number of columns than the {width} that have names "
                 f"({shortened(', '.join(self._columns))}). {self._advice(row, number)}"
             )
-            return bad_record(self._lines, number, text, why)
+            return bad_record(self._lines, number, text, reason)
         self._has_rows = True
-        return self._finished([(row + [""] * width)[: width or None]])[0]
+        return self._finish([(row + [""] * width)[: width or None]])[0]
 
     def _advice(self, row: list[str], number: int) -> str:
         """What to do about a row with a wrong number of columns."""
         if swallows_rows(row, self._separator, len(self._columns)):
-            return f"Quotes join it with the next lines. {_IF_TEXT}"
+            return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
             return (
@@ -573,8 +355,8 @@ class CsvReader:
             )
         if len(row) == len(self._columns) + 1:
             names = shortened(repr(["row", *self._columns]), 100)
-            how = f"header={names}, skip_lines={number}"
-            first = f"If its first column has no name, pass Csv(…, {how}). "
+            arguments = f"header={names}, skip_lines={number}"
+            first = f"If its first column has no name, pass Csv(…, {arguments}). "
         else:
             first = ""
         return (
@@ -594,7 +376,7 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
     try:
         warnings.warn(
             f"quotes make one row of lines {first_line} to {last_line} of {path} (counted from 0), "
-            f"which look like rows of their own. {_IF_TEXT}",
+            f"which look like rows of their own. {NO_QUOTES_ADVICE}",
             stacklevel=1,
         )
     except UserWarning as warning:
@@ -602,7 +384,7 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
 
 
 @lru_cache(maxsize=16)
-def _maker_of_dicts(columns: tuple[str, ...]) -> Callable[[list[list[str]]], list[dict[str, str]]]:
+def _dict_builder(columns: tuple[str, ...]) -> Callable[[list[list[str]]], list[dict[str, str]]]:
     """A function that turns rows into dicts. Generated code is fastest in Python, but slow to
     compile for very many columns. It contains no text from the file."""
     if not 0 < len(columns) <= COLUMNS_IN_CODE_MAX:
@@ -610,40 +392,30 @@ def _maker_of_dicts(columns: tuple[str, ...]) -> Callable[[list[list[str]]], lis
     names = [f"name_{at}" for at in range(len(columns))]
     cells = [f"cell_{at}" for at in range(len(columns))]
     items = ", ".join(f"{name}: {cell}" for name, cell in zip(names, cells, strict=True))
-    made = f"lambda rows: [{{{items}}} for ({', '.join(cells)},) in rows]"
-    make: Any = eval(f"lambda {', '.join(names)}: {made}", {})
+    source = f"lambda rows: [{{{items}}} for ({', '.join(cells)},) in rows]"
+    make: Any = eval(f"lambda {', '.join(names)}: {source}", {})
     return make(*columns)  # type: ignore[no-any-return]
 
 
-def _without_marks(numbered: Iterable[FoundRecords]) -> Iterator[FoundRecords]:
+def _without_marks(numbered: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
     """Remove byte-order marks from the beginnings of lines: joined files have some."""
     for numbers, lines, bytes_in in numbered:
         try:
-            is_marked = _MARK in "".join(lines)
+            is_marked = BYTE_ORDER_MARK in "".join(lines)
         except TypeError:  # some are Undecodable
             is_marked = True
         if is_marked:
-            lines = [line.lstrip(_MARK) if type(line) is str else line for line in lines]
+            lines = [line.lstrip(BYTE_ORDER_MARK) if type(line) is str else line for line in lines]
         yield numbers, lines, bytes_in
 
 
-def _few_at_a_time(numbered: Iterable[FoundRecords]) -> Iterator[FoundRecords]:
+def _in_small_batches(numbered: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
     """Yield the same lines in small groups, so that their rows stay in a processor's cache until
     they are mapped: a row needs many times the memory of its line."""
     before = 0
     for numbers, lines, bytes_in in numbered:
-        for start in range(0, len(lines), LINES_AT_ONCE):
-            end = min(start + LINES_AT_ONCE, len(lines))
+        for start in range(0, len(lines), BATCH_LINES):
+            end = min(start + BATCH_LINES, len(lines))
             read = before + (bytes_in - before) * end // len(lines)
             yield numbers[start:end], lines[start:end], read
         before = bytes_in
-
-
-@contextmanager
-def _long_fields() -> Iterator[None]:
-    """Allow fields of any length. The user's own setting is restored for user code."""
-    before = csv.field_size_limit(FIELD_LETTERS_MAX)
-    try:
-        yield
-    finally:
-        csv.field_size_limit(before)

@@ -11,40 +11,30 @@ import csv
 import re
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from map_reduce.errors import InputUnreadableError, shortened
 from map_reduce.messages.work import Rows
+from map_reduce.readers.csv_dialect import csv_reader
 
 SEPARATORS = ",;\t|"
+
+
 SAMPLE_ROWS = 200
+
 
 FIT_SHARE_MIN = 0.9
 """A separator stays a candidate if it fits this well, compared with the best one. So a few damaged
 rows decide nothing."""
 
+
 QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
+
+
 _DECIMAL_COMMA = re.compile(r"\W{0,3}\d[\d. ]*,\d+\W{0,3}")
-
-
-def csv_reader(
-    lines: Iterable[str], separator: str, *, quoted: bool = True, strict: bool = False
-) -> Any:
-    """Return a reader of the csv module.
-
-    Args:
-        separator: one character, and a space if spaces after it do not belong to the column.
-    """
-    return csv.reader(
-        lines,
-        delimiter=separator[0],
-        skipinitialspace=len(separator) > 1,
-        quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
-        strict=strict,
-    )
 
 
 def with_space(separator: str, header: str) -> str:
@@ -115,17 +105,29 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
 
 def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
     """Return the separator that fits the rows best, and another one if it is as likely."""
-    candidates = [one for one in tried if one.columns > 1 and (one.fit or len(one.first_row) > 1)]
-    if not any(len(one.first_row) > 1 for one in tried):
+    candidates = [
+        candidate
+        for candidate in tried
+        if candidate.columns > 1 and (candidate.fit or len(candidate.first_row) > 1)
+    ]
+    if not any(len(candidate.first_row) > 1 for candidate in tried):
         # The table has one column, or its first row is shorter than the others.
-        others = (one for one in candidates if one.fit > FIT_SHARE_MIN / 2 and one.sign != ",")
+        others = (
+            candidate
+            for candidate in candidates
+            if candidate.fit > FIT_SHARE_MIN / 2 and candidate.sign != ","
+        )
         return tried[SEPARATORS.index(",")], next(others, None)
     if not candidates:
-        candidates = [one for one in tried if len(one.first_row) > 1]
-    best_fit = max(one.fit for one in candidates)
-    candidates = [one for one in candidates if one.fit >= best_fit * FIT_SHARE_MIN]
-    candidates = [one for one in candidates if not one.cuts_text] or candidates
-    best, *rivals = sorted(candidates, key=lambda one: (-len(one.first_row), one.is_punctuation))
+        candidates = [candidate for candidate in tried if len(candidate.first_row) > 1]
+    best_fit = max(candidate.fit for candidate in candidates)
+    candidates = [
+        candidate for candidate in candidates if candidate.fit >= best_fit * FIT_SHARE_MIN
+    ]
+    candidates = [candidate for candidate in candidates if not candidate.cuts_text] or candidates
+    best, *rivals = sorted(
+        candidates, key=lambda candidate: (-len(candidate.first_row), candidate.is_punctuation)
+    )
     for rival in rivals:
         # Commas are common within cells, so their greater number proves nothing.
         has_more = len(best.first_row) > len(rival.first_row)

@@ -1,4 +1,4 @@
-"""Turns the rows of data frames into dicts.
+"""Turns the rows of a data frame into dicts.
 
 Frames of pandas, Polars and pyarrow can all export their contents in Arrow's form. The client reads
 them from there and sends them by columns. Workers turn them into dicts, many at a time, and need
@@ -16,8 +16,9 @@ from itertools import repeat
 from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
+from map_reduce.readers.pyarrow_import import import_pyarrow
 
-ROWS_AT_ONCE = 1 << 12
+BATCH_ROWS = 1 << 12
 
 _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
 """The results of pandas' ``infer_dtype`` for objects that Arrow stores unchanged."""
@@ -29,14 +30,14 @@ def is_frame(data: object) -> bool:
 
 
 def unfinished(data: object) -> str:
-    """The method that computes a frame that is not computed yet, such as one of Dask; else ""."""
+    """Return the name of the method that computes a lazy frame, such as one of Dask; else ""."""
     kind = type(data)
     methods = [name for name in ("collect", "compute") if hasattr(kind, name)]
     return methods[0] if methods and hasattr(kind, "columns") else ""
 
 
 def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
-    """The rows of a :class:`FrameRows` after it was sent."""
+    """Return the rows of some columns as dicts. A pickled :class:`FrameRows` calls this."""
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
 
 
@@ -80,13 +81,11 @@ class FrameRows(Sequence[Any]):
 
     @classmethod
     def of(cls, frame: Any) -> FrameRows:
-        from map_reduce.readers.tables import arrow
-
         try:
-            pa = arrow("to map the rows of a data frame")
+            pa = import_pyarrow("to map the rows of a data frame")
         except InputUnreadableError as error:
-            raise InputTypeError(f"{error}, or pass {_instead(frame)}") from error
-        from map_reduce.readers.arrow_values import simplified
+            raise InputTypeError(f"{error}, or pass {_rows_advice(frame)}") from error
+        from map_reduce.readers.arrow_values import simplify
 
         _check_columns(frame)
         if _is_pandas(frame):
@@ -97,8 +96,8 @@ class FrameRows(Sequence[Any]):
         table = _arrow_table(pa, frame)
         for field in table.schema:
             if "month_day_nano_interval" in str(field.type):
-                raise _unsupported(frame, field.name, "its intervals cannot be pickled")
-        numbers, table = range(table.num_rows), simplified(table)
+                raise _unsupported_error(frame, field.name, "its intervals cannot be pickled")
+        numbers, table = range(table.num_rows), simplify(table)
         return cls(table.column_names, [*table.schema], table.columns, numbers)
 
     def __len__(self) -> int:
@@ -114,8 +113,8 @@ class FrameRows(Sequence[Any]):
         return next(iter(self[at : at + 1]))
 
     def __iter__(self) -> Iterator[Any]:
-        for start in range(0, len(self), ROWS_AT_ONCE):
-            rows = self[start : start + ROWS_AT_ONCE]._rows()
+        for start in range(0, len(self), BATCH_ROWS):
+            rows = self[start : start + BATCH_ROWS]._rows()
             if isinstance(rows, RowsWithBadRecords):
                 raise rows.error()
             yield from rows
@@ -143,7 +142,7 @@ class FrameRows(Sequence[Any]):
         rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
         if not problems:
             return rows
-        from map_reduce.readers.lines import Undecodable
+        from map_reduce.readers.lines import Undecodable  # late: small jobs do not load it
 
         marked = RowsWithBadRecords(rows)
         for at, reason in problems.items():
@@ -172,11 +171,11 @@ def _check_columns(frame: Any) -> None:
         InputTypeError: names occur twice, or Polars would export the addresses of objects.
     """
     names = frame.schema.names if _library(frame) == "pyarrow" else frame.columns
-    if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise InputTypeError(f"the data frame has several columns {twice[0]!r}; rename them")
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise InputTypeError(f"the data frame has several columns {duplicates[0]!r}; rename them")
     for name, kind in zip(names, getattr(frame, "dtypes", ()), strict=False):
         if str(kind) == "Object":
-            raise _unsupported(frame, name, "it contains Python objects")
+            raise _unsupported_error(frame, name, "it contains Python objects")
 
 
 def _arrow_table(pa: Any, frame: Any) -> Any:
@@ -186,18 +185,18 @@ def _arrow_table(pa: Any, frame: Any) -> Any:
         for name in frame.columns if _library(frame) == "polars" else ():
             try:
                 pa.table(frame[[name]])
-            except pa.ArrowException as of_column:
-                raise _unsupported(frame, name, str(of_column)) from error
+            except pa.ArrowException as column_error:
+                raise _unsupported_error(frame, name, str(column_error)) from error
         raise InputTypeError(
             f"the data frame cannot be converted to Arrow: {shortened(str(error))}. Pass "
-            f"{_instead(frame)}"
+            f"{_rows_advice(frame)}"
         ) from error
 
 
-def _unsupported(frame: Any, name: Any, reason: str) -> InputTypeError:
+def _unsupported_error(frame: Any, name: Any, reason: str) -> InputTypeError:
     return InputTypeError(
         f"column {name!r} of the data frame cannot be sent to workers: {shortened(reason)}. "
-        f"Convert it to text or numbers, or pass {_instead(frame)}"
+        f"Convert it to text or numbers, or pass {_rows_advice(frame)}"
     )
 
 
@@ -205,14 +204,11 @@ def _library(frame: object) -> str:
     return type(frame).__module__.partition(".")[0]
 
 
-def _instead(frame: object) -> str:
+def _rows_advice(frame: object) -> str:
     """Say how the frame's own library makes rows."""
     if _is_pandas(frame):
         return 'frame.to_dict("records")'
     return "frame.to_dicts()" if _library(frame) == "polars" else "a list of its rows"
-
-
-# ---------------------------------------------------------------------- pandas
 
 
 def _is_pandas(frame: object) -> bool:
@@ -249,17 +245,17 @@ def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
     """Return a column as an array of pyarrow, or as a NumPy array if it contains objects."""
     import pandas
 
-    from map_reduce.readers.arrow_values import simplified_column
+    from map_reduce.readers.arrow_values import simplify_column
 
     values = getattr(column.dtype, "categories", column)
     if values.dtype == object and pandas.api.types.infer_dtype(values) not in _UNIFORM_OBJECTS:
         return column.to_numpy(object, copy=True)
     try:
-        return simplified_column(pa.array(column, from_pandas=True))
+        return simplify_column(pa.array(column, from_pandas=True))
     except UnicodeEncodeError:  # half a surrogate pair
         return column.to_numpy(object, copy=True)
     except (pa.ArrowException, TypeError, ValueError) as error:
-        raise _unsupported(frame, name, str(error)) from error
+        raise _unsupported_error(frame, name, str(error)) from error
 
 
 def _python_value(cell: Any) -> Any:

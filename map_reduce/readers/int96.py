@@ -22,7 +22,7 @@ _MICROSECONDS_MAX = (1 << 63) // 1000 - 1
 """The distance from 1970 up to which nanoseconds fit in 64 bits."""
 
 
-def doubtful_columns(file: Any, coarse: Any) -> list[str]:
+def overflowing_columns(file: Any, coarse: Any) -> list[str]:
     """Return the names of the columns in which nanoseconds can overflow.
 
     Args:
@@ -35,7 +35,11 @@ def doubtful_columns(file: Any, coarse: Any) -> list[str]:
     if stored is None or not is_from_pyarrow(file):
         return names
     original = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(stored)))
-    safe = {one.name for one in original if types.is_timestamp(one.type) and one.type.unit == "ns"}
+    safe = {
+        field.name
+        for field in original
+        if types.is_timestamp(field.type) and field.type.unit == "ns"
+    }
     return [name for name in names if name not in safe]
 
 
@@ -44,7 +48,7 @@ def is_from_pyarrow(file: Any) -> bool:
     return (file.metadata.created_by or "").startswith("parquet-cpp")
 
 
-def with_right_units(
+def repair_overflows(
     batches: Iterable[Any], in_microseconds: Iterator[Any], *, from_pyarrow: bool
 ) -> Iterator[Any]:
     """Yield the rows of record batches, with microseconds where nanoseconds have overflowed.
@@ -54,13 +58,13 @@ def with_right_units(
         in_microseconds: batches of the same rows, with only the doubtful columns.
     """
     for coarse, batch in _side_by_side(in_microseconds, iter(batches)):
-        yield from _repaired(batch, coarse, from_pyarrow)
+        yield from _repair(batch, coarse, from_pyarrow)
 
 
-def _side_by_side(some: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+def _side_by_side(batches: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield pairs of batches with the same rows, even if the two readers cut them differently."""
     other = None
-    for batch in some:
+    for batch in batches:
         while batch.num_rows:
             if other is None or not other.num_rows:
                 other = next(others)
@@ -69,17 +73,17 @@ def _side_by_side(some: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[
             batch, other = batch.slice(rows), other.slice(rows)
 
 
-def _repaired(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
+def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
     fields, columns = [*batch.schema], batch.columns
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
         at = batch.schema.get_field_index(field.name)
-        needs = [_needs(*pair, from_pyarrow) for pair in _timestamps(columns[at], column)]
+        needs = [_needed_units(*pair, from_pyarrow) for pair in _timestamps(columns[at], column)]
         if not any(microseconds for microseconds, _ in needs):
             continue
         if batch.num_rows > 1 and any(nanoseconds for _, nanoseconds in needs):
             half = batch.num_rows // 2
-            yield from _repaired(batch.slice(0, half), coarse.slice(0, half), from_pyarrow)
-            yield from _repaired(batch.slice(half), coarse.slice(half), from_pyarrow)
+            yield from _repair(batch.slice(0, half), coarse.slice(0, half), from_pyarrow)
+            yield from _repair(batch.slice(half), coarse.slice(half), from_pyarrow)
             return
         fields[at], columns[at] = field, column
     yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
@@ -108,7 +112,7 @@ def _children(array: Any) -> list[Any]:
     return [array.flatten()]
 
 
-def _needs(nanoseconds: Any, microseconds: Any, from_pyarrow: bool) -> tuple[bool, bool]:
+def _needed_units(nanoseconds: Any, microseconds: Any, from_pyarrow: bool) -> tuple[bool, bool]:
     """Whether some values are right only as microseconds, and whether some only as nanoseconds."""
     is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))  # both overflow
     overflows = compute.greater(compute.abs(microseconds), _MICROSECONDS_MAX)

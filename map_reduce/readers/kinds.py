@@ -1,4 +1,10 @@
-"""Chooses the reader for each kind of input."""
+"""Chooses the reader for each kind of record.
+
+Each kind is a subclass of :class:`~map_reduce.readers.record_kind.RecordKind`. The larger ones have
+their own modules, which are imported only if there are such records. To add a kind: write a class,
+add its name to :data:`_KINDS`, and define what users write in ``map_reduce/files.py``.
+``tests/integration/test_input_kinds.py`` shows what is still missing.
+"""
 
 from __future__ import annotations
 
@@ -6,24 +12,25 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
-from map_reduce.errors import (
-    ClusterError,
-)
+from map_reduce.errors import ClusterError
 from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.readers.encoding_detection import look
 from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
-from map_reduce.readers.lines import FoundRecords, Lines, PieceAt, RecordKind, Undecodable, look
+from map_reduce.readers.lines import Lines, PieceAt, Undecodable
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 
 
 def kind_of(format: TextFormat) -> RecordKind:
-    return _made(format.rows)
+    """Return the reader for the records of a format."""
+    return _create_kind(format.rows)
 
 
 def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
     """Detect a text's format from its first bytes, and the byte and line where its records begin.
-    :func:`look` does the same for lines.
+    :func:`detect_encoding` does the same for lines.
 
     Raises:
-        InputEncodingError: see :func:`look`.
+        InputEncodingError: see :func:`detect_encoding`.
         InputUnreadableError: the columns of CSV cannot be separated, or have no unique names.
     """
     kind = kind_of(format)
@@ -31,9 +38,6 @@ def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int,
         return format, 0, 0
     format, start = look(first, kind.asked(format), path)
     return (format, start, 0) if start == len(first) else kind.begin(first, format, start, path)
-
-
-# ---------------------------------------------------------------------- all kinds
 
 
 class WholeText(RecordKind):
@@ -44,12 +48,12 @@ class WholeText(RecordKind):
     follows_lines = False
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        taken = list(pieces)
-        yield b"".join(data for data, _ in taken), taken[-1][1] if taken else 0
+        all_pieces = list(pieces)
+        yield b"".join(data for data, _ in all_pieces), all_pieces[-1][1] if all_pieces else 0
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
+    ) -> Iterator[NumberedRecords]:
         for data, bytes_in in self.whole(lines, pieces):
             yield range(1), [self._value(lines, data)], bytes_in
 
@@ -79,15 +83,15 @@ def _csv(rows: Rows) -> RecordKind:
 
 
 def _grouped(rows: Rows) -> RecordKind:
-    from map_reduce.readers.multiline import Grouped
+    from map_reduce.readers.multiline import MultilineRecords
 
-    return Grouped(rows)
+    return MultilineRecords(rows)
 
 
 def _separated(rows: Rows) -> RecordKind:
-    from map_reduce.readers.multiline import Separated
+    from map_reduce.readers.multiline import SeparatedRecords
 
-    return Separated(rows)
+    return SeparatedRecords(rows)
 
 
 def _table(rows: Rows) -> RecordKind:
@@ -118,7 +122,7 @@ _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
 
 
 @lru_cache(maxsize=64)
-def _made(rows: Rows) -> RecordKind:
+def _create_kind(rows: Rows) -> RecordKind:
     if rows.kind not in _KINDS:
         raise ClusterError(
             f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "

@@ -1,15 +1,7 @@
-"""Reads records that are not lines: of several lines, with a separator of their own, or JSON items.
+"""Reads records of text that do not end with each line.
 
 A line itself, or the one before it, shows whether a record of several lines begins there. So a text
 can be cut at any line, and the cut moved to the next record.
-
-The end of an item of a JSON array can be found only by reading everything before it. So each worker
-searches a large array from its beginning. That takes little time compared to mapping the items.
-
-Many items are checked at once: the text from an item's beginning up to a bracket or comma consists
-of complete items if it is valid JSON in its own brackets. If that fails, as at the end of an array
-or if the text is valid only for Python's parser, items are read one by one. Strings in JSON never
-contain a raw line end, so an item can be put on one line.
 """
 
 from __future__ import annotations
@@ -22,19 +14,12 @@ import msgspec
 
 from map_reduce.errors import InputEncodingError
 from map_reduce.messages.work import Rows, TextFormat
-from map_reduce.readers.lines import (
-    FoundRecords,
-    Lines,
-    PieceAt,
-    RecordKind,
-    Undecodable,
-    decode_leniently,
-    is_safe,
-    readable,
-)
+from map_reduce.readers.line_endings import has_unambiguous_line_end
+from map_reduce.readers.lines import Lines, PieceAt, Undecodable, decode_leniently, readable_text
+from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 
 
-class Separated(RecordKind):
+class SeparatedRecords(RecordKind):
     """The text between two separators, which replace line ends. Empty records are left out."""
 
     unit = "record"
@@ -45,7 +30,7 @@ class Separated(RecordKind):
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        if not is_safe(format):
+        if not has_unambiguous_line_end(format):
             raise InputEncodingError(
                 f"in {format.encoding}, {format.line_end!r} can be part of a letter, so it cannot "
                 f"separate records; save {path!r} in UTF-8, for example with iconv"
@@ -54,7 +39,7 @@ class Separated(RecordKind):
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
+    ) -> Iterator[NumberedRecords]:
         for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
             if "" in texts:
                 kept = [at for at, text in enumerate(texts) if text != ""]
@@ -63,7 +48,7 @@ class Separated(RecordKind):
                 yield numbers, texts, bytes_in
 
 
-class Grouped(RecordKind):
+class MultilineRecords(RecordKind):
     """Lines up to the next one that begins a record, or to a separating line, which is in none."""
 
     follows_lines = False
@@ -75,42 +60,42 @@ class Grouped(RecordKind):
         self._match = re.compile(pattern).match
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        held: list[bytes] = []
+        pending: list[bytes] = []
         before = 0
         for data, bytes_in in lines.whole(pieces):
             cut = self._last_cut(lines, data)
-            if cut is not None and (cut or held):
-                yield b"".join((*held, data[:cut])), bytes_in if cut else before
-                held, data = [], data[cut:]
-            held.append(data)
+            if cut is not None and (cut or pending):
+                yield b"".join((*pending, data[:cut])), bytes_in if cut else before
+                pending, data = [], data[cut:]
+            pending.append(data)
             before = bytes_in
-        if rest := b"".join(held):
+        if rest := b"".join(pending):
             yield rest, before
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
-    ) -> Iterator[FoundRecords]:
-        held: list[Any] = []  # lines of a record that can continue
+    ) -> Iterator[NumberedRecords]:
+        pending: list[Any] = []  # lines of a record that can continue
         first = bytes_in = 0
         for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
             keys: list[int] = []
             values: list[Any] = []
             at = 0
             for mark in self._marks(lines, texts):
-                if held or mark > at:
-                    keys.append(first if held else numbers[at])
-                    values.append(_joined(held + texts[at:mark]))
-                    held = []
+                if pending or mark > at:
+                    keys.append(first if pending else numbers[at])
+                    values.append(_join_lines(pending + texts[at:mark]))
+                    pending = []
                 at = mark + self._separates
             if at < len(texts):
-                first = first if held else numbers[at]
-                held += texts[at:]
+                first = first if pending else numbers[at]
+                pending += texts[at:]
             if any(value == "" for value in values):
                 keys = [key for key, value in zip(keys, values, strict=True) if value != ""]
                 values = [value for value in values if value != ""]
             if values:
                 yield keys, values, bytes_in
-        if held and (value := _joined(held)) != "":
+        if pending and (value := _join_lines(pending)) != "":
             yield [first], [value], bytes_in
 
     def skip(
@@ -131,7 +116,7 @@ class Grouped(RecordKind):
         """The positions of lines that begin or separate records."""
         match = self._match
         if lines.keep_bad:
-            texts = [readable(text, lines.format.encoding) for text in texts]
+            texts = [readable_text(text, lines.format.encoding) for text in texts]
         if self._separates:
             separator = self.rows.separator
             return [at for at, text in enumerate(texts) if text == separator]
@@ -152,7 +137,7 @@ class Grouped(RecordKind):
         return None
 
 
-def _joined(lines: list[Any]) -> Any:
+def _join_lines(lines: list[Any]) -> Any:
     """Join a record's lines without empty ones at its end. An invalid line replaces the record."""
     try:
         text = "\n".join(lines)

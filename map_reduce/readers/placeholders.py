@@ -18,6 +18,11 @@ _COARSE_ATTRIBUTES = frozenset(
 )
 """Attributes of timestamps and durations that do not depend on their nanoseconds."""
 
+_OPERATIONS = (
+    "eq ne lt le gt ge hash bool str format int float neg pos abs contains add radd sub rsub mul "
+    "rmul truediv rtruediv floordiv rfloordiv mod rmod divmod rdivmod"
+)
+
 
 class Placeholder:
     """Raises an error on any use but ``repr``, ``isinstance``, copying and pickling."""
@@ -50,10 +55,6 @@ def _refuse(placeholder: Placeholder, *operands: Any) -> NoReturn:
     raise placeholder._error()
 
 
-_OPERATIONS = (
-    "eq ne lt le gt ge hash bool str format int float neg pos abs contains add radd sub rsub mul "
-    "rmul truediv rtruediv floordiv rfloordiv mod rmod divmod rdivmod"
-)
 for _operation in _OPERATIONS.split():
     setattr(Placeholder, f"__{_operation}__", _refuse)
 

@@ -1,4 +1,4 @@
-"""Reads a split of a file as texts, unpacks it, and checks that it has not changed since the cut.
+"""Reads a split of a file as texts: the bytes of the file itself, or of each member of an archive.
 
 A file can grow while a job reads it, as logs do. It is read up to its length at submission, which
 each split contains. If the length is the same, the time of the last change must be too. If the file
@@ -15,30 +15,32 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import msgspec
 
-from map_reduce.errors import (
-    InputChangedError,
-    InputUnreadableError,
-)
+from map_reduce.errors import InputChangedError, InputUnreadableError
 from map_reduce.messages.work import FileText, FileTexts, TextFormat
+from map_reduce.readers.encoding_detection import LOOK_BYTES
 from map_reduce.readers.kinds import begin, kind_of
-from map_reduce.readers.lines import LOOK_BYTES, LineEnds, Lines, PieceAt, line_ends
-from map_reduce.readers.storage.compression import Stream, packing_of, unpacked
+from map_reduce.readers.line_endings import LineEnds, line_ends
+from map_reduce.readers.lines import Lines, PieceAt
+from map_reduce.readers.storage.compression import packing_of, unpack
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable
+from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 
 if TYPE_CHECKING:
-    from map_reduce.readers.storage.remote import StoreFile
+    from map_reduce.readers.storage.range_reader import StoreFile
 
 
 NESTED_MAX = 8
 """The deepest nesting of packed files. Some archives contain themselves."""
 
-# ------------------------------------------------------------------ files
-
 
 STANDARD_INPUT = "/dev/stdin"
 
+
 PIECE_BYTES = 1 << 17
 """How much to read at a time: little enough to stay in a processor's cache until it is mapped."""
+
+LINES_BEFORE_BYTES_MAX = 1 << 30
+"""To count the lines before a part of a file, no more than this is read."""
 
 
 class Text(NamedTuple):
@@ -64,8 +66,8 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
     ``piece_bytes``: how much to read at a time.
 
     Raises (also while the pieces are read):
-        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
-        names; each message names the file.
+        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: each
+        message names the file.
     """
     with open_split(split) as file:
         file.check_unchanged(split)
@@ -80,19 +82,19 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
             return
         if kind_of(split.format).is_table:
             if split.end:
-                yield _table(file, split, size)
+                yield _table_text(file, split, size)
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
-        source = _Part(file, whole if split.is_of_packed else split)
+        source = SplitStream(file, whole if split.is_of_packed else split)
         if split.is_of_packed:
-            for text in _texts(source, split.path, split.format, source, size):
-                yield _part_of(text, split)
+            for text in _unpack_texts(source, split.path, split.format, source, size):
+                yield _cut_to_split(text, split)
         elif split.start:  # its format was detected when it was cut
-            pieces = _pieces(source, source, size)
+            pieces = _read_pieces(source, source, size)
             yield Text(split.path, split.format, split.start, split.first_line, pieces, False)
         else:
-            for text in _texts(source, split.path, split.format, source, size):
+            for text in _unpack_texts(source, split.path, split.format, source, size):
                 if (
                     split.first_line and text.path == split.path
                 ):  # members of archives have their own numbers
@@ -102,51 +104,51 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
 
 
 def texts_of_pipe(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
-    """The same for a source that can be read only once, such as standard input.
+    """Yield the texts of a source that can be read only once, such as standard input.
 
     Raises (also while the pieces are read):
-        InputUnreadableError, InputEncodingError: see their names.
+        InputUnreadableError, InputEncodingError: each message names the file.
     """
     try:
         with os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb") as file:
             if kind_of(format).is_table:
-                yield from _table_of_pipe(path, file, format, piece_bytes)
+                yield from _read_piped_table(path, file, format, piece_bytes)
                 return
-            source = _Pipe(file)
-            yield from _texts(source, path, format, source, piece_bytes)
+            source = PipeStream(file)
+            yield from _unpack_texts(source, path, format, source, piece_bytes)
     except OSError as error:
         raise unreadable(path, error) from error
 
 
 def texts_of_whole(split: FileText, piece_bytes: int) -> Iterator[Text]:
-    """The same for a file at an address that can only be fetched whole.
+    """Yield the texts of a remote file that can only be downloaded whole.
 
     Raises (also while the pieces are read):
-        InputMissingError, InputUnreadableError, InputEncodingError: see their names.
+        InputMissingError, InputUnreadableError, InputEncodingError: each message names the file.
     """
-    from map_reduce.readers.storage.remote import fetched  # late: few jobs need it
+    from map_reduce.readers.storage.remote import download_file  # late: few jobs need it
 
-    with fetched(split) as file:
+    with download_file(split) as file:
         size = os.fstat(file.fileno()).st_size
         split = msgspec.structs.replace(split, end=size, file_size=size)
         if kind_of(split.format).is_table:
-            yield _table(file, split, piece_bytes)
+            yield _table_text(file, split, piece_bytes)
             return
-        source = _Part(file, split)
-        yield from _texts(source, split.path, split.format, source, piece_bytes)
+        source = SplitStream(file, split)
+        yield from _unpack_texts(source, split.path, split.format, source, piece_bytes)
 
 
-def _table(file: OpenFile | StoreFile, split: FileText, piece_bytes: int) -> Text:
+def _table_text(file: OpenFile | StoreFile, split: FileText, piece_bytes: int) -> Text:
     kind: Any = kind_of(split.format)
     pieces = kind.pieces(file, split, piece_bytes)
     return Text(split.path, split.format, split.start, split.first_line, pieces, False)
 
 
-def _table_of_pipe(
+def _read_piped_table(
     path: str, pipe: BinaryIO, format: TextFormat, piece_bytes: int
 ) -> Iterator[Text]:
     """Read a table from a pipe. It is stored first, because its index is at its end."""
-    import shutil  # late, as the next one: worker processes do not need them
+    import shutil  # both late: worker processes do not need them
     import tempfile
 
     with tempfile.NamedTemporaryFile(prefix="map-reduce-") as stored:
@@ -154,14 +156,14 @@ def _table_of_pipe(
         stored.flush()
         size = stored.tell()
         with OpenFile(stored.name) as file:
-            yield _table(file, FileText(path, 0, size, 0, size, 0, format), piece_bytes)
+            yield _table_text(file, FileText(path, 0, size, 0, size, 0, format), piece_bytes)
 
 
-def _texts(
+def _unpack_texts(
     stream: Stream,
     path: str,
     format: TextFormat,
-    source: _Part | _Pipe,
+    source: SplitStream | PipeStream,
     piece_bytes: int,
     depth: int = 0,
 ) -> Iterator[Text]:
@@ -169,26 +171,26 @@ def _texts(
     packing = packing_of(first, path) if kind_of(format).is_text else ""
     if not packing:
         format, start, line = begin(first[:LOOK_BYTES], format, path)
-        given = _pieces(stream, source, piece_bytes, first[start:])
+        raw_pieces = _read_pieces(stream, source, piece_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
-        format, pieces = kind_of(format).unwrapped(lines, given)
+        format, pieces = kind_of(format).unwrapped(lines, raw_pieces)
         yield Text(path, format, start, line, pieces, depth > 0)
     elif depth == NESTED_MAX:
         raise InputUnreadableError(
             f"{path!r} is compressed or archived more than {NESTED_MAX} times"
         )
     else:
-        if isinstance(stream, _Part):
+        if isinstance(stream, SplitStream):
             stream.seek(0)
             packed: Any = stream
         else:
-            packed = _Again(first, stream)
-        for name, inner in unpacked(packed, packing, path):
-            texts = _texts(inner, name, format, source, piece_bytes, depth + 1)
-            yield from texts if name == path else _of_member(texts, name, format)
+            packed = PushbackStream(first, stream)
+        for name, inner in unpack(packed, packing, path):
+            texts = _unpack_texts(inner, name, format, source, piece_bytes, depth + 1)
+            yield from texts if name == path else _member_texts(texts, name, format)
 
 
-def _of_member(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
+def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
     """Yield the texts of a file in an archive. If it is damaged, reading its text raises the error,
     so that the archive's other files can still be read."""
     try:
@@ -202,8 +204,8 @@ def _failing(error: InputUnreadableError) -> Iterator[PieceAt]:
     raise error
 
 
-def _pieces(
-    stream: Stream, source: _Part | _Pipe, piece_bytes: int, first: bytes = b""
+def _read_pieces(
+    stream: Stream, source: SplitStream | PipeStream, piece_bytes: int, first: bytes = b""
 ) -> Iterator[PieceAt]:
     read = source.tell()
     for at in range(0, len(first), piece_bytes):
@@ -214,7 +216,7 @@ def _pieces(
         yield data, source.tell()
 
 
-def _part_of(text: Text, split: FileText) -> Text:
+def _cut_to_split(text: Text, split: FileText) -> Text:
     """The lines of a packed file that belong to a split. All text before them is unpacked too."""
     lines = Lines(text.path, text.format)
     position, number = text.start, text.first_line
@@ -247,11 +249,11 @@ def _next_line(data: bytes, at: int, ends: LineEnds) -> int:
     """The start of the first line at or after ``at`` in some complete lines, or their end."""
     if at <= 0:
         return 0
-    found = ends.first(data[at - 1 :])
-    return at - 1 + found if found else len(data)
+    line_end = ends.first(data[at - 1 :])
+    return at - 1 + line_end if line_end else len(data)
 
 
-class _Part:
+class SplitStream:
     """The part of a file that belongs to a split. Positions count from its start."""
 
     def __init__(self, file: OpenFile | StoreFile, split: FileText) -> None:
@@ -291,78 +293,42 @@ class _Part:
         return True
 
 
-class _Pipe:
-    """A source that can be read only once, with the number of bytes read."""
-
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self._position = 0
-
-    def read(self, size: int = -1, /) -> bytes:
-        data = self._file.read(size)
-        self._position += len(data)
-        return data
-
-    def tell(self) -> int:
-        return self._position
-
-
-class _Again:
-    """A stream whose first bytes were already read, from its beginning."""
-
-    def __init__(self, first: bytes, stream: Stream) -> None:
-        self._first = first
-        self._stream = stream
-
-    def read(self, size: int = -1, /) -> bytes:
-        if not self._first:
-            return self._stream.read(size)
-        if size < 0:
-            size = len(self._first)
-        data, self._first = self._first[:size], self._first[size:]
-        return data
-
-
-LINES_BEFORE_BYTES_MAX = 1 << 30
-"""To count the lines before a part of a file, no more than this is read."""
-
-
 @lru_cache(maxsize=16)
 def lines_before(split: FileText) -> int | None:
-    """The number of lines before a part of a file; None if that would take long.
+    """Return the number of lines before a part of a file; None if that would take long.
 
     Raises as :func:`open_file`, and OSError.
     """
     if split.start > LINES_BEFORE_BYTES_MAX or is_address(split.path):
         return None
-    ends, at, found = line_ends(split.format), 0, 0
+    ends, at, count = line_ends(split.format), 0, 0
     with open_file(split.path) as file:
         while at < split.start:
             data = file.read_at(at, min(PIECE_BYTES, split.start - at))
             if not data:
                 return None
             at += len(data)
-            found += ends.count(data)
-    return found
+            count += ends.count(data)
+    return count
 
 
 def files_of(split: FileText | FileTexts) -> Iterable[FileText]:
-    """The files of a split, in order."""
+    """Return the files of a split, in order."""
     if isinstance(split, FileText):
         return (split,)
     if not is_address(split.prefix):
         return split.texts()
-    from map_reduce.readers.storage.remote import begun_ahead  # late: few jobs need it
+    from map_reduce.readers.storage.range_reader import prefetch  # late: few jobs need it
 
-    return begun_ahead(split.texts())
+    return prefetch(split.texts())
 
 
 def open_split(split: FileText) -> OpenFile | StoreFile:
     """Open the file of a split. Raises as :func:`open_file`."""
     if not is_address(split.path):
         return open_file(split.path)
-    from map_reduce.readers.storage.remote import open_stored  # late: few jobs need it
+    from map_reduce.readers.storage.range_reader import open_remote_file  # late: few jobs need it
 
     if split.is_of_packed:  # everything before it is read too
         split = msgspec.structs.replace(split, start=0, end=split.file_size)
-    return open_stored(split)
+    return open_remote_file(split)

@@ -21,8 +21,8 @@ and the reducer's last call unpacks it. So parts and values can be mixed freely 
 
 - sums of ints are exact. Sums of floats are also exact, and rounded only once at the end
   (``math.fsum``). Partial sums are kept as several floats that are exact together.
-- the smallest and largest values are chosen by a total order (``util/ordering.py``). Of equal values,
-  the first of the sequential run is taken.
+- the smallest and largest values are chosen by a total order (``util/ordering.py``). Of equal
+  values, the first of the sequential run is taken.
 - values that cannot be combined exactly (decimals, which are rounded at each addition) are not
   combined, but added up in order.
 

@@ -1,4 +1,8 @@
-"""The ready-made reducers: sums, means, counts; the smallest and largest; values as they are."""
+"""Implements the reducers that :mod:`map_reduce.reducers` offers.
+
+Pickles of jobs and of map outputs name :func:`named`, ``_Top`` and the subclasses of :class:`Part`
+in this module, so these keep their names and their place.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +15,35 @@ from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
+from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
 from map_reduce.util.ordering import PLAIN, IncomparableError, by_rank, in_order, is_nan, is_nothing
 
 if TYPE_CHECKING:
     from fractions import Fraction
 
+_INTS = frozenset((int, bool))
+
+_FLOATS = frozenset((float,))
+
+_NOT_ADDABLE = (str, bytes, bytearray, tuple, list, dict, set, frozenset)
+
+_ADVICE = "cannot be added up; let map leave it out, or return a number instead"
+
 
 class Part:
-    """Replaces some of a key's values, and is not a value itself."""
+    """A partial result of a combiner. It replaces some of a key's values, but is not a value."""
 
-    __slots__ = ("held",)
+    __slots__ = ("content",)
 
-    def __init__(self, held: Any) -> None:
-        self.held = held
+    def __init__(self, content: Any) -> None:
+        self.content = content
 
     def __reduce__(self) -> tuple[type, tuple[Any]]:
-        return type(self), (self.held,)
+        return type(self), (self.content,)
 
 
 class Left(Part):
-    """Values that could not be combined. The reducer says why."""
+    """Values that were left as they are, because combining them failed. The reducer says why."""
 
 
 class Reducer:
@@ -67,13 +80,13 @@ class Reducer:
     def combine(self, key: Any, values: Sequence[Any]) -> Any:
         """One value that replaces these. There must be at least one."""
         try:
-            return self._combined(key, values)
+            return self._combine(key, values)
         except (MemoryError, OSError):
             raise
         except Exception:  # noqa: BLE001  a class's own < or == can raise anything
             return Left(list(values))
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         raise NotImplementedError
 
     def wrong(self, key: Any, value: Any, what: str) -> TypeError:
@@ -84,32 +97,20 @@ class Reducer:
         )
 
 
-def unpacked(values: Iterable[Any]) -> list[Any]:
-    """The values, including those that could not be combined."""
+def _flatten(values: Iterable[Any]) -> list[Any]:
+    """Return the values, with each :class:`Left` replaced by the values in it."""
     flat: list[Any] = []
     for value in values:
         if type(value) is Left:
-            flat.extend(unpacked(value.held))
+            flat.extend(_flatten(value.content))
         else:
             flat.append(value)
     return flat
 
 
 def named(name: str) -> Any:
-    """The reducer with this name. Reducers are pickled as their names."""
+    """Return the reducer with this name. Reducers are pickled as their names."""
     return getattr(importlib.import_module("map_reduce.reducers"), name)
-
-
-# ------------------------------------------------------------------ sums, means and counts
-
-
-WHOLE_FLOATS = 1 << 53
-"""Floats represent all ints up to this size exactly."""
-
-_INTS = frozenset((int, bool))
-_FLOATS = frozenset((float,))
-_NOT_ADDED = (str, bytes, bytearray, tuple, list, dict, set, frozenset, Part)
-_ADVICE = "cannot be added up; let map leave it out, or return a number instead"
 
 
 class _Total(NamedTuple):
@@ -130,15 +131,16 @@ class _TotalPart(Part):
     """A part with the fields of a :class:`_Total`."""
 
 
-def _total(values: Sequence[Any]) -> _Total:
+def _add_up(values: Sequence[Any]) -> _Total:
+    """Return the exact sum of values and of partial sums."""
     kinds = set(map(type, values))
     if kinds <= _INTS:
         return _Total(len(values), sum(values), None, ())
-    if all(map(_is_whole, kinds)):
+    if all(map(_is_numpy_integer, kinds)):
         return _Total(len(values), sum(map(int, values)), None, ())
     if kinds == _FLOATS:
-        return _Total(len(values), *_expansion(values), ())
-    many = 0
+        return _Total(len(values), *expand_sum(values), ())
+    count = 0
     exact: int | Fraction = 0
     floats: list[float] = []
     others: list[Any] = []
@@ -146,16 +148,16 @@ def _total(values: Sequence[Any]) -> _Total:
     for value in values:
         kind: Any = type(value)
         if kind is _TotalPart:
-            part = _Total(*value.held)
-            many += part.values
+            part = _Total(*value.content)
+            count += part.values
             exact += part.exact
             if part.floats is not None:
                 has_floats = True
                 floats.extend(part.floats)
             others.extend(part.others)
             continue
-        many += 1
-        if isinstance(value, int) or _is_whole(kind):
+        count += 1
+        if isinstance(value, int) or _is_numpy_integer(kind):
             exact += int(value)
         elif isinstance(value, float):
             has_floats = True
@@ -163,13 +165,13 @@ def _total(values: Sequence[Any]) -> _Total:
         else:
             others.append(value)
     if not has_floats:
-        return _Total(many, exact, None, tuple(others))
-    overflown, expansion = _expansion(floats)
-    return _Total(many, exact + overflown, expansion, tuple(others))
+        return _Total(count, exact, None, tuple(others))
+    overflown, expansion = expand_sum(floats)
+    return _Total(count, exact + overflown, expansion, tuple(others))
 
 
 @lru_cache(maxsize=1024)
-def _is_whole(kind: Any) -> bool:
+def _is_numpy_integer(kind: Any) -> bool:
     """Whether this is one of numpy's types of whole numbers. Added directly, True and True would be
     True, and 200 and 100 of 8 bits would be 44."""
     if kind.__module__ != "numpy":
@@ -178,18 +180,18 @@ def _is_whole(kind: Any) -> bool:
     return is_bool or (issubclass(kind, Integral) and kind.__name__ != "timedelta64")
 
 
-def _widened(total: _Total) -> _Total:
+def _widen_floats(total: _Total) -> _Total:
     """Return the total with numpy's floats of 16 and 32 bits among its floats, if it also has other
     numbers. Added directly, these would be rounded to as few bits."""
-    narrow = [value for value in total.others if _is_narrow(value)]
+    narrow = [value for value in total.others if _is_narrow_float(value)]
     if not narrow or total.values == len(total.others):
         return total
-    overflown, floats = _expansion([*(total.floats or ()), *map(float, narrow)])
-    others = tuple(value for value in total.others if not _is_narrow(value))
+    overflown, floats = expand_sum([*(total.floats or ()), *map(float, narrow)])
+    others = tuple(value for value in total.others if not _is_narrow_float(value))
     return _Total(total.values, total.exact + overflown, floats, others)
 
 
-def _is_narrow(value: Any) -> bool:
+def _is_narrow_float(value: Any) -> bool:
     return type(value).__module__ == "numpy" and type(value).__name__ in ("float16", "float32")
 
 
@@ -198,7 +200,9 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
     import decimal  # late: few jobs need it
 
-    numbers = [one for one in total.others if isinstance(one, decimal.Decimal) and one.is_finite()]
+    numbers = [
+        value for value in total.others if isinstance(value, decimal.Decimal) and value.is_finite()
+    ]
     context = decimal.getcontext().copy()
     if all(len(number.as_tuple().digits) <= context.prec for number in numbers):
         return nullcontext()
@@ -209,58 +213,13 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     return decimal.localcontext(context)
 
 
-def _expansion(floats: Sequence[float]) -> tuple[int | Fraction, tuple[float, ...]]:
-    """An exact number and some floats that together are the exact sum of ``floats``.
-
-    ``math.fsum`` returns the sum rounded to the nearest float. After subtracting that, the next
-    call returns the rounding error, and so on.
-    """
-    if not all(map(math.isfinite, floats)):
-        specials = [value for value in floats if not math.isfinite(value)]
-        return 0, (sum(specials),)  # an infinity, or NaN
-    rest = list(floats)
-    parts: list[float] = []
-    try:
-        while part := math.fsum(rest):
-            parts.append(part)
-            rest.append(-part)
-    except OverflowError:
-        return _exactly(floats), ()
-    return 0, tuple(parts)
-
-
-def _rounded(exact: int | Fraction, floats: tuple[float, ...]) -> float:
-    """The float nearest to the sum, or an infinity if it is out of range."""
-    if floats and not math.isfinite(floats[0]):
-        return floats[0]
-    if isinstance(exact, int) and -WHOLE_FLOATS <= exact <= WHOLE_FLOATS:
-        try:
-            return math.fsum([float(exact), *floats]) + 0.0
-        except OverflowError:
-            pass  # an intermediate sum, perhaps not the result
-    return _nearest(exact + _exactly(floats))
-
-
-def _exactly(floats: Sequence[float]) -> Fraction:
-    from fractions import Fraction  # late: needed only if sums leave the range of floats
-
-    return sum(map(Fraction, floats), Fraction(0))
-
-
-def _nearest(number: int | Fraction) -> float:
-    try:
-        return float(number)
-    except OverflowError:
-        return math.inf if number > 0 else -math.inf
-
-
 class _Adding(Reducer):
     """The common code of sums and means."""
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
-        total = _widened(_total(unpacked(values)))
+        total = _widen_floats(_add_up(_flatten(values)))
         for value in total.others:
-            if value is None or isinstance(value, _NOT_ADDED):
+            if value is None or isinstance(value, (*_NOT_ADDABLE, Part)):
                 raise self.wrong(key, value, _ADVICE)
         if not total.others:
             return self._result(key, total)
@@ -270,10 +229,10 @@ class _Adding(Reducer):
     def _result(self, key: Any, total: _Total) -> Any:
         raise NotImplementedError
 
-    def _added(self, key: Any, total: _Total) -> Any:
+    def _add(self, key: Any, total: _Total) -> Any:
         added = None
         if total.values > len(total.others):  # there are numbers
-            added = total.exact if total.floats is None else _rounded(total.exact, total.floats)
+            added = total.exact if total.floats is None else round_sum(total.exact, total.floats)
         for value in total.others:
             try:
                 added = value if added is None else added + value
@@ -282,8 +241,8 @@ class _Adding(Reducer):
                 raise self.wrong(key, value, what) from None
         return added
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
-        return _TotalPart(tuple(_total(unpacked(values))))
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        return _TotalPart(tuple(_add_up(_flatten(values))))
 
 
 class _Sum(_Adding):
@@ -302,10 +261,10 @@ class _Sum(_Adding):
     plain = True
 
     def _result(self, key: Any, total: _Total) -> Any:
-        return self._added(key, total)
+        return self._add(key, total)
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
-        total = _total(unpacked(values))
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        total = _add_up(_flatten(values))
         if total.floats is None and not total.others:
             return total.exact
         return _TotalPart(tuple(total))
@@ -328,11 +287,11 @@ class _Mean(_Adding):
             from statistics import mean  # late: few jobs need it
 
             return mean(total.others)
-        added = self._added(key, total)
+        added = self._add(key, total)
         if total.floats is not None and not total.others and math.isinf(added):
             floats = total.floats
             if not floats or math.isfinite(floats[0]):  # only the sum is out of range
-                return _nearest((total.exact + _exactly(floats)) / total.values)
+                return nearest_float((total.exact + fraction_sum(floats)) / total.values)
         return added / total.values
 
 
@@ -343,21 +302,13 @@ class _Count(Reducer):
         return len(list(values))
 
 
-SUM = _Sum("sum")
-MEAN = _Mean("mean")
-COUNT = _Count("count")
-
-
-# ------------------------------------------------------------------ the smallest and the largest
-
-
 class _Extreme(Reducer):
     """The common code of :data:`min` and :data:`max`."""
 
     plain = True
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
-        values = unpacked(values)
+        values = _flatten(values)
         kinds = set(map(type, values))
         if len(kinds) > 1 or not kinds <= PLAIN:
             for value in dict(zip(map(type, values), values, strict=True)).values():
@@ -367,14 +318,14 @@ class _Extreme(Reducer):
                 if is_nan(value):
                     return value
         try:
-            return self._chosen(values)
+            return self._choose(values)
         except IncomparableError as error:
             raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
 
-    def _chosen(self, values: list[Any]) -> Any:
+    def _choose(self, values: list[Any]) -> Any:
         raise NotImplementedError
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return self(key, values)
 
 
@@ -385,7 +336,7 @@ class _Min(_Extreme):
         TypeError: a value is None, or two cannot be compared.
     """
 
-    def _chosen(self, values: list[Any]) -> Any:
+    def _choose(self, values: list[Any]) -> Any:
         return by_rank(lambda ranked: min(values, key=ranked), values)
 
 
@@ -396,7 +347,7 @@ class _Max(_Extreme):
         TypeError: a value is None, or two cannot be compared.
     """
 
-    def _chosen(self, values: list[Any]) -> Any:
+    def _choose(self, values: list[Any]) -> Any:
         return by_rank(lambda ranked: max(values, key=ranked), values)
 
 
@@ -425,8 +376,8 @@ class _Top(Reducer):
 
     def __call__(self, key: Any, values: Iterable[Any]) -> list[Any]:
         flat: list[Any] = []
-        for value in unpacked(values):
-            flat.extend(value.held) if type(value) is _TopPart else flat.append(value)
+        for value in _flatten(values):
+            flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
         ranks = flat if self.key is None else list(map(self.key, flat))
         for value, rank in zip(flat, ranks, strict=True):
             if is_nothing(rank) or is_nan(rank):
@@ -436,7 +387,7 @@ class _Top(Reducer):
         except IncomparableError as error:
             raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return _TopPart(self(key, values))
 
 
@@ -464,13 +415,6 @@ def bottom(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
     return _Top("bottom", k, key)
 
 
-MIN = _Min("min")
-MAX = _Max("max")
-
-
-# ------------------------------------------------------------------ values that stay as they are
-
-
 class _First(Reducer):
     """A key's first value, in the order of the sequential run."""
 
@@ -479,7 +423,7 @@ class _First(Reducer):
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
         return next(iter(values))
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return values[0]
 
 
@@ -492,7 +436,7 @@ class _Last(Reducer):
         *_, value = values
         return value
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return values[-1]
 
 
@@ -515,22 +459,22 @@ class _Distinct(Reducer):
     """
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
-        return list(self._known(key, values).values())
+        return list(self._by_identity(key, values).values())
 
-    def _known(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
-        known: dict[Any, Any] = {}
-        for value in unpacked(values):
-            for one in value.held if type(value) is _DistinctPart else (value,):
+    def _by_identity(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
+        distinct: dict[Any, Any] = {}
+        for value in _flatten(values):
+            for item in value.content if type(value) is _DistinctPart else (value,):
                 try:
-                    known.setdefault(_identity(one), one)
+                    distinct.setdefault(_identity(item), item)
                 except TypeError as error:
                     raise self.wrong(
-                        key, one, f"cannot be compared with other values: {error}"
+                        key, item, f"cannot be compared with other values: {error}"
                     ) from error
-        return known
+        return distinct
 
-    def _combined(self, key: Any, values: Sequence[Any]) -> Any:
-        return _DistinctPart(list(self._known(key, values).values()))
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        return _DistinctPart(list(self._by_identity(key, values).values()))
 
 
 class _CountDistinct(_Distinct):
@@ -540,7 +484,7 @@ class _CountDistinct(_Distinct):
     """
 
     def __call__(self, key: Any, values: Iterable[Any]) -> int:
-        return len(self._known(key, values))
+        return len(self._by_identity(key, values))
 
 
 class _DistinctPart(Part):
@@ -554,8 +498,8 @@ def _identity(value: Any) -> Any:
         return value
     if kind is tuple:
         return tuple(map(_identity, value))
-    made_by: Any = kind.__hash__
-    if made_by is object.__hash__ and value is not None:
+    hash_function: Any = kind.__hash__
+    if hash_function is object.__hash__ and value is not None:
         raise TypeError(f"an instance of {kind.__qualname__} is equal only to itself")
     return _NAN if is_nan(value) else value
 
@@ -565,6 +509,13 @@ class _Nan:
 
 
 _NAN = _Nan()
+
+
+SUM = _Sum("sum")
+MEAN = _Mean("mean")
+COUNT = _Count("count")
+MIN = _Min("min")
+MAX = _Max("max")
 FIRST = _First("first")
 LAST = _Last("last")
 DISTINCT = _Distinct("distinct")

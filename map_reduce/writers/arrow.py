@@ -1,6 +1,4 @@
-"""Convert results to what files can hold: the few types of JSON and CSV, and columns of Arrow.
-
-Types of NumPy and pandas are recognized by name and methods, so neither library is imported.
+"""Converts results to a table of Arrow.
 
 In a table, a key is a column, and so is a value. Tuples become several columns, such as ``key_0``
 and ``key_1``, or named like the fields of a named tuple; dicts become columns named by their keys.
@@ -9,17 +7,16 @@ A column that a result lacks is null.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from datetime import date
-from functools import partial
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, shortened
-from map_reduce.writers.values import encoded, unfit
+from map_reduce.writers.formats import unfit
+from map_reduce.writers.text import encoded
 
-# ------------------------------------------------------------------ columns of Arrow
+_PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
 
 def pyarrow() -> Any:
@@ -31,9 +28,6 @@ def pyarrow() -> Any:
             f"to have results as a table, run pip install 'map-reduce[parquet]' ({error})"
         ) from error
     return pyarrow
-
-
-_PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
 
 def fitting(key: Any, value: Any) -> Any:
@@ -60,10 +54,10 @@ def table_of(keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | 
         OutputError: the values of a column have no common type; the message names the result.
     """
     pa = pyarrow()
-    from map_reduce.writers.arrow_arrays import ERRORS
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
-    columns = _parted("key", keys)
-    for name, cells in _parted("value", values).items():
+    columns = _split_into_columns("key", keys)
+    for name, cells in _split_into_columns("value", values).items():
         while name in columns:
             name = f"value_{name}"
         columns[name] = cells
@@ -80,8 +74,8 @@ def table_of(keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | 
     for name, cells in columns.items():
         try:
             arrays.append(_array(cells))
-        except ERRORS as error:
-            raise _no_type(name, keys, values, cells, error) from error
+        except CONVERSION_ERRORS as error:
+            raise _column_type_error(name, keys, values, cells, error) from error
     return pa.table(arrays, names=list(columns))
 
 
@@ -99,7 +93,7 @@ def _array(cells: Sequence[Any]) -> Any:
         )
 
 
-def _parted(name: str, cells: Sequence[Any]) -> dict[str, Sequence[Any]]:
+def _split_into_columns(name: str, cells: Sequence[Any]) -> dict[str, Sequence[Any]]:
     """Return the columns by name."""
     kinds = set(map(type, cells)) - {type(None)}
     if kinds and all(issubclass(kind, tuple) for kind in kinds):
@@ -119,7 +113,7 @@ def _parted(name: str, cells: Sequence[Any]) -> dict[str, Sequence[Any]]:
     return {name: cells}
 
 
-def _no_type(
+def _column_type_error(
     name: str,
     keys: Sequence[Any],
     values: Sequence[Any],
@@ -127,7 +121,7 @@ def _no_type(
     error: Exception,
 ) -> OutputError:
     """Return the error for the first result that does not fit with the earlier ones."""
-    from map_reduce.writers.arrow_arrays import ERRORS
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
     fit, unfit_from = 0, len(cells)
     while unfit_from - fit > 1:
@@ -135,144 +129,10 @@ def _no_type(
         try:
             _array(cells[:half])
             fit = half
-        except ERRORS as earlier:
+        except CONVERSION_ERRORS as earlier:
             unfit_from, error = half, earlier
-    why = (
+    reason = (
         f"column {name!r} cannot hold this value together with the earlier ones "
         f"({shortened(str(error), 150)})"
     )
-    return unfit("a row of a table", keys[fit], values[fit], why)
-
-
-# ----------------------------------------------------------------------
-# Parquet files.
-#
-# The type of a column is only known after all results were read. So a file is written with the
-# columns of its first results, and written again if later results have other columns. In the end
-# all files of a folder get the same columns, as readers expect.
-
-
-GROUP_ROWS_MIN = 1 << 17
-"""Rows in a group, which are read together, if the file has enough."""
-
-
-def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
-    """Write a file of results.
-
-    Args:
-        tables: returns the results as tables, some rows at a time; can be called several times.
-
-    Raises:
-        OutputError: the results have no common columns.
-        OSError: the file cannot be written.
-    """
-    given = iter(tables())
-    first = next(given, None)
-    if first is None:
-        first = table_of([], [])
-    if not _write(path, chain((first,), given), first.schema):
-        schema = _common({table.schema for table in tables()})
-        _write(path, (_fitted(table, schema) for table in tables()), schema)
-
-
-def align(paths: Sequence[Path]) -> None:
-    """Give all these files the same columns. Raises as :func:`write_parquet`."""
-    pyarrow()
-    from pyarrow import parquet
-
-    schemas = {path: parquet.read_schema(path) for path in paths}
-    filled = {own for path, own in schemas.items() if parquet.read_metadata(path).num_rows}
-    schema = _common(filled or {*schemas.values()}) if schemas else None
-    for path, own in schemas.items():
-        if own == schema:
-            continue
-        made = path.with_name(f".{path.name}.parquet.unfinished")
-        try:
-            with parquet.ParquetFile(path) as file:
-                _write(made, (_fitted(table, schema) for table in _groups(file)), schema)
-            made.replace(path)
-        finally:
-            made.unlink(missing_ok=True)
-
-
-def _groups(file: Any) -> Iterable[Any]:
-    return map(file.read_row_group, range(file.num_row_groups))
-
-
-def _common(schemas: set[Any]) -> Any:
-    """Return columns for all results."""
-    pa = pyarrow()
-    from map_reduce.writers.arrow_arrays import prefer_decimals
-
-    unify = partial(pa.unify_schemas, promote_options="permissive")
-    ordered = prefer_decimals(sorted(schemas, key=str))
-    try:
-        return unify(ordered)
-    except pa.ArrowException as error:
-        for name in dict.fromkeys(name for schema in ordered for name in schema.names):
-            try:
-                unify([pa.schema([own.field(name)]) for own in ordered if name in own.names])
-            except pa.ArrowException as of_column:
-                raise _no_columns(name, of_column) from error
-        raise
-
-
-def _no_columns(name: str, error: Exception) -> OutputError:
-    return OutputError(
-        f"the results do not fit in common columns: column {name!r} cannot hold all of its values "
-        f"({shortened(str(error), 200)}). Return values of one type from reduce, or save the "
-        "results in another format"
-    )
-
-
-def _writer(path: Path, schema: Any) -> Any:
-    """Open a Parquet file. Raises OutputError if Parquet lacks the type of a column."""
-    import pyarrow as pa
-    from pyarrow import parquet
-
-    try:
-        return parquet.ParquetWriter(path, schema)
-    except pa.ArrowNotImplementedError as error:
-        for field in schema:
-            try:
-                parquet.ParquetWriter(pa.BufferOutputStream(), pa.schema([field])).close()
-            except pa.ArrowNotImplementedError as of_column:
-                raise _no_columns(field.name, of_column) from error
-        raise
-
-
-def _write(path: Path, tables: Iterable[Any], schema: Any) -> bool:
-    """Write the tables; return False at the first one with other columns: the file is then
-    incomplete."""
-    import pyarrow as pa
-
-    with _writer(path, schema) as file:
-        held: list[Any] = []
-        for table in tables:
-            if table.schema != schema:
-                return False
-            held.append(table)
-            if sum(table.num_rows for table in held) >= GROUP_ROWS_MIN:
-                file.write_table(pa.concat_tables(held))
-                held.clear()
-        if held:
-            file.write_table(pa.concat_tables(held))
-    return True
-
-
-def _fitted(table: Any, schema: Any) -> Any:
-    """Return the table with all columns of the schema; missing ones are null."""
-    import pyarrow as pa
-
-    from map_reduce.writers.arrow_arrays import ERRORS, exact_cast
-
-    columns = []
-    for field in schema:
-        if field.name not in table.column_names:
-            columns.append(pa.nulls(table.num_rows, field.type))
-            continue
-        try:
-            columns.append(exact_cast(table[field.name], field.type))
-        except ERRORS as error:
-            raise _no_columns(field.name, error) from error
-    return pa.table(columns, schema=schema)
+    return unfit("a row of a table", keys[fit], values[fit], reason)

@@ -1,4 +1,4 @@
-"""Converts Python values to arrays of pyarrow, and tables to pandas, without changing a value.
+"""Converts Python values to arrays of pyarrow without changing a value.
 
 pyarrow chooses the type of an array by its first values, and forces the others into it: a datetime
 after a date loses its time, a number after a datetime becomes a time in 1970, text next to bytes
@@ -15,7 +15,7 @@ This module is imported only if results become a table.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain
@@ -26,20 +26,20 @@ from pyarrow import types
 
 from map_reduce.errors import shown
 
-ERRORS = (pa.ArrowException, OverflowError, TypeError, ValueError)
+CONVERSION_ERRORS = (pa.ArrowException, OverflowError, TypeError, ValueError)
 """What the functions of this module raise if values do not fit."""
+
 
 _SAFE_TOGETHER = ({int, float}, {int, Decimal}, {str}, {bytes}, {bool}, {date}, {timedelta})
 """Types for which pyarrow either is exact or raises an error."""
 
-_WHOLE_FLOATS = 1 << 53
 
 _FLOATS_AS_DECIMALS = pa.decimal256(76, 56)
 """Holds every float from 1/16 to 10**20 exactly."""
 
 
 def exact_array(values: Sequence[Any]) -> Any:
-    """Return an array with these values. Raises one of :data:`ERRORS` if there is none."""
+    """Return an array with these values. Raises :data:`CONVERSION_ERRORS` if there is none."""
     if {float, Decimal} <= set(map(type, values)):
         values = _floats_as_decimals(values)
     array = pa.array(values)
@@ -52,7 +52,7 @@ def exact_array(values: Sequence[Any]) -> Any:
 
 
 def exact_cast(column: Any, kind: Any) -> Any:
-    """Return a column as another type. Raises one of :data:`ERRORS` if a value would change."""
+    """Cast a column to a type. Raises :data:`CONVERSION_ERRORS` if a value would change."""
     if types.is_floating(column.type) and types.is_decimal(kind):  # a cast would round
         return pa.array(_floats_as_decimals(column.to_pylist()), kind)
     try:
@@ -95,18 +95,20 @@ def _are_safe(values: Sequence[Any]) -> bool:
     kinds = set(map(type, values)) - {type(None)}
     if any(kinds <= safe for safe in _SAFE_TOGETHER):
         return True
-    given = [value for value in values if value is not None]
+    present = [value for value in values if value is not None]
     if kinds <= {list, tuple, set}:
-        return _are_safe([*chain.from_iterable(given)])
+        return _are_safe([*chain.from_iterable(present)])
     if kinds == {dict}:
-        keys = set(chain.from_iterable(given))
-        return all(type(key) is str and _are_safe([row.get(key) for row in given]) for key in keys)
+        keys = set(chain.from_iterable(present))
+        return all(
+            type(key) is str and _are_safe([row.get(key) for row in present]) for key in keys
+        )
     if kinds == {datetime}:
-        return len({value.utcoffset() is None for value in given}) == 1
+        return len({value.utcoffset() is None for value in present}) == 1
     if kinds == {time}:
-        return all(value.tzinfo is None for value in given)
+        return all(value.tzinfo is None for value in present)
     if len(kinds) == 1 and kinds.pop().__module__ == "numpy":
-        dtypes = {value.dtype for value in given}
+        dtypes = {value.dtype for value in present}
         return len(dtypes) == 1 and dtypes.pop().kind in "biufmM"
     return False
 
@@ -157,63 +159,9 @@ def _is_same(value: Any, stored: Any) -> bool:
     return bool(value == stored)
 
 
-def _is_same_instant(one: datetime, other: datetime) -> bool:
+def _is_same_instant(first: datetime, other: datetime) -> bool:
     """Unlike ``==``, this also works in the hour that repeats when summer time ends."""
-    offset, other_offset = one.utcoffset(), other.utcoffset()
+    offset, other_offset = first.utcoffset(), other.utcoffset()
     if offset is None or other_offset is None:
-        return one == other
-    return one.replace(tzinfo=None) - other.replace(tzinfo=None) == offset - other_offset
-
-
-# ---------------------------------------------------------------------- pandas
-
-
-def to_pandas(table: Any) -> Any:
-    """Return a table as a data frame, with pyarrow's usual types wherever these are exact."""
-    import pandas
-
-    own = {}
-    for at, (name, column) in enumerate(zip(table.column_names, table.columns, strict=True)):
-        if all(map(_is_exact_in_pandas, column.chunks)):
-            continue
-        dtype = object
-        if types.is_integer(column.type):
-            dtype = pandas.UInt64Dtype() if types.is_uint64(column.type) else pandas.Int64Dtype()
-        own[name] = pandas.Series(column.to_pylist(), dtype=dtype)
-        table = table.set_column(at, name, pa.nulls(table.num_rows))
-    frame = table.to_pandas()
-    for name, series in own.items():
-        frame[name] = series
-    return frame
-
-
-def _is_exact_in_pandas(array: Any) -> bool:
-    is_nested = types.is_nested(array.type)
-    for leaf in _leaves(array):
-        kind = leaf.type
-        if isinstance(kind, pa.BaseExtensionType):  # a UUID would be bytes
-            return False
-        if types.is_integer(kind) and leaf.null_count and not _fits_floats(leaf):
-            return False
-        is_time = types.is_timestamp(kind) or types.is_duration(kind)
-        if is_nested and is_time and (kind.unit == "ns" or getattr(kind, "tz", None)):
-            return False  # it would be an int, or lose its zone
-    return True
-
-
-def _leaves(array: Any) -> Iterator[Any]:
-    """Yield the arrays of single values inside lists and structs."""
-    if types.is_struct(array.type):
-        for child in array.flatten():
-            yield from _leaves(child)
-    elif types.is_list(array.type):
-        yield from _leaves(array.flatten())
-    else:
-        yield array
-
-
-def _fits_floats(integers: Any) -> bool:
-    from pyarrow import compute
-
-    extremes = compute.min_max(integers).as_py().values()
-    return all(abs(number or 0) <= _WHOLE_FLOATS for number in extremes)
+        return first == other
+    return first.replace(tzinfo=None) - other.replace(tzinfo=None) == offset - other_offset

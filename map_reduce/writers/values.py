@@ -1,4 +1,7 @@
-"""Converts the values of results to the few types that JSON and CSV have."""
+"""Converts the values of results to the few types that JSON and CSV have.
+
+Types of NumPy and pandas are recognized by name and methods, so neither library is imported.
+"""
 
 from __future__ import annotations
 
@@ -16,27 +19,26 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from map_reduce.errors import OutputError, shortened
-
-# ------------------------------------------------------------------ values of JSON and CSV
-
-
 UNKNOWN: Any = object()
 """Returned for values that cannot be converted."""
+
 
 _DIGITS_MAX = 50
 """Decimal numbers with more digits are written with an exponent."""
 
+
 _SURROGATES = re.compile("[\ud800-\udfff]")
+
 
 _SHORT_FLOATS = ("float32", "float16")
 """Types of NumPy with fewer digits than Python's float."""
+
 
 _CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
 """A key of a JSON object that may not have been a str."""
 
 
-def json_encoder(otherwise: Callable[[Any], Any] | None = None) -> Callable[[Any], str]:
+def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any], str]:
     """Return a function that writes a value as JSON, on one line and valid for all readers.
 
     NaN and infinity become null, as in JavaScript and pandas, and keys of objects become text.
@@ -44,46 +46,48 @@ def json_encoder(otherwise: Callable[[Any], Any] | None = None) -> Callable[[Any
     means the same text.
 
     Args:
-        otherwise: returns a replacement for a value that cannot be converted.
+        fallback: returns a replacement for a value that cannot be converted.
 
     The returned function raises TypeError, ValueError or RecursionError if a value cannot be
     converted.
     """
 
     def plain(value: Any) -> Any:
-        given = _plain(value, otherwise)
-        if isinstance(given, decimal.Decimal):
+        converted = _to_plain(value, fallback)
+        if isinstance(converted, decimal.Decimal):
             raise ValueError("the json module cannot write all digits of a Decimal")
-        return given
+        return converted
 
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=plain).encode
     decode = json.JSONDecoder(object_pairs_hook=_json_object).decode
 
-    def text_of(value: Any) -> str:
+    def to_json(value: Any) -> str:
         try:
             text = encode(value)
             if "{" in text and _CONVERTED_KEY.search(text):
                 decode(text)  # raises if two keys have become the same text
         except (TypeError, ValueError):  # a key of a dict, NaN or infinity, or a Decimal
-            given = _plain(value, otherwise)
+            converted = _to_plain(value, fallback)
             try:
-                text = encode(given)
+                text = encode(converted)
             except ValueError:
-                text = _joined(given, encode)
+                text = _encode_with_decimals(converted, encode)
         if not text.isascii():
             return _SURROGATES.sub(lambda half: f"\\u{ord(half[0]):04x}", text)
         return text
 
-    return text_of
+    return to_json
 
 
-def _joined(plain: Any, encode: Callable[[Any], str]) -> str:
-    """Write a value of :func:`_plain`, which can contain Decimals."""
+def _encode_with_decimals(plain: Any, encode: Callable[[Any], str]) -> str:
+    """Write a value of :func:`_to_plain`, which can contain Decimals."""
     if isinstance(plain, dict):
-        items = (f"{encode(name)}: {_joined(held, encode)}" for name, held in plain.items())
+        items = (
+            f"{encode(name)}: {_encode_with_decimals(item, encode)}" for name, item in plain.items()
+        )
         return f"{{{', '.join(items)}}}"
     if isinstance(plain, list):
-        return f"[{', '.join(_joined(held, encode) for held in plain)}]"
+        return f"[{', '.join(_encode_with_decimals(item, encode) for item in plain)}]"
     return _digits(plain) if isinstance(plain, decimal.Decimal) else encode(plain)
 
 
@@ -91,47 +95,49 @@ def _digits(value: decimal.Decimal) -> str:
     return f"{value:f}" if abs(value.adjusted()) < _DIGITS_MAX else str(value)
 
 
-def _plain(value: Any, otherwise: Callable[[Any], Any] | None) -> Any:
+def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
     """Convert a value to dicts, lists, texts and numbers, which can be Decimals."""
     if isinstance(value, Mapping):
-        return _json_object([(_name(key), _plain(held, otherwise)) for key, held in value.items()])
+        return _json_object(
+            [(_key_text(key), _to_plain(item, fallback)) for key, item in value.items()]
+        )
     if isinstance(value, list | tuple):
-        return [_plain(held, otherwise) for held in value]
-    plain = scalar_of(value, for_json=True)
+        return [_to_plain(item, fallback) for item in value]
+    plain = to_scalar(value, for_json=True)
     if isinstance(plain, float):
         return float(plain) if math.isfinite(plain) else None
     if plain is not UNKNOWN:
         return plain
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        return _plain(fields, otherwise)
-    if (listed := _listed(value)) is not None:
-        return [_plain(held, otherwise) for held in listed]
-    if otherwise is not None:
-        return otherwise(value)
+        return _to_plain(fields, fallback)
+    if (listed := _to_list(value)) is not None:
+        return [_to_plain(item, fallback) for item in listed]
+    if fallback is not None:
+        return fallback(value)
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
 def _json_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return a dict. Raises ValueError if a key occurs twice: readers would lose a value."""
-    made = dict(items)
-    if len(made) < len(items):
+    members = dict(items)
+    if len(members) < len(items):
         [(name, _)] = Counter(name for name, _ in items).most_common(1)
         raise ValueError(f"several keys of a dict would be written as {name!r}")
-    return made
+    return members
 
 
-def _name(key: Any) -> str:
+def _key_text(key: Any) -> str:
     """Return the text of an object's key."""
     if isinstance(key, str):
         return key
-    plain = _plain(key, str)
+    plain = _to_plain(key, str)
     if isinstance(plain, decimal.Decimal):
         return _digits(plain)
     return str(key) if isinstance(plain, list | dict) else json.dumps(plain).strip('"')
 
 
-def _listed(value: Any) -> Iterable[Any] | None:
+def _to_list(value: Any) -> Iterable[Any] | None:
     """Return the items of sets, arrays and columns of data frames; None for other values."""
     if isinstance(value, set | frozenset):
         try:
@@ -142,13 +148,13 @@ def _listed(value: Any) -> Iterable[Any] | None:
     if is_array and (value.dtype.name in _SHORT_FLOATS or value.dtype.kind in "mM"):
         return list(value)  # tolist() would add digits to these floats, and make ints of times
     for method in ("tolist", "to_list"):
-        if callable(given := getattr(value, method, None)):
-            listed = given()
+        if callable(to_list := getattr(value, method, None)):
+            listed = to_list()
             return listed if isinstance(listed, list) else None
     return None
 
 
-def scalar_of(value: Any, *, for_json: bool = False) -> Any:
+def to_scalar(value: Any, *, for_json: bool = False) -> Any:
     """Return a single value as a str, an int, a float, a bool or None; UNKNOWN if that is
     impossible.
 
@@ -157,7 +163,7 @@ def scalar_of(value: Any, *, for_json: bool = False) -> Any:
     if value is None or isinstance(value, str | int | float):
         return value.value if isinstance(value, enum.Enum) else value
     if isinstance(value, enum.Enum):
-        return scalar_of(value.value, for_json=for_json)
+        return to_scalar(value.value, for_json=for_json)
     if type(value).__name__ in ("NAType", "NaTType"):  # from pandas
         return None
     if isinstance(value, datetime.date | datetime.time):
@@ -176,30 +182,5 @@ def scalar_of(value: Any, *, for_json: bool = False) -> Any:
         return float(str(value))  # 0.1, where item() returns 0.10000000149011612
     if callable(item := getattr(value, "item", None)) and getattr(value, "ndim", 1) == 0:  # NumPy
         plain = item()
-        return UNKNOWN if type(plain) is type(value) else scalar_of(plain, for_json=for_json)
+        return UNKNOWN if type(plain) is type(value) else to_scalar(plain, for_json=for_json)
     return UNKNOWN
-
-
-def encoded(lines: list[str]) -> bytes:
-    """Return the bytes of a file with these lines.
-
-    Bytes that were read with ``errors="surrogateescape"`` are written unchanged. Half a surrogate
-    pair, such as half an emoji, cannot be encoded, and becomes the replacement character.
-    """
-    text = "".join(lines)
-    try:
-        return text.encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:
-        return re.sub(_HALVES, "\ufffd", text).encode("utf-8", "surrogateescape")
-
-
-_HALVES = "[\ud800-\udc7f\udd00-\udfff]"
-
-
-def unfit(what: str, key: Any, value: Any, why: str) -> OutputError:
-    """Return the error for a result that cannot be written in a format."""
-    shown = shortened(f"{key!r}: {value!r}")
-    return OutputError(
-        f"a result cannot be written as {what}: {why}. It is {shown}. Return another type from "
-        'reduce, or save the results in another format; "pickle" accepts nearly any type'
-    )

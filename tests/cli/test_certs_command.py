@@ -40,9 +40,9 @@ def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
 
 def test_from_nothing_to_a_node_and_a_client(run: Run, folder: Path) -> None:
     assert "map-reduce certs issue NODE --host ADDRESS" in run("init")
-    said = run("issue", "n1", "--host", "10.0.0.5", "--host", "node1.example.org")
-    assert f"copy {folder / 'n1'}" in said
-    assert "MR_CERTS_FOLDER" in said
+    output = run("issue", "n1", "--host", "10.0.0.5", "--host", "node1.example.org")
+    assert f"copy {folder / 'n1'}" in output
+    assert "MR_CERTS_FOLDER" in output
     run("issue", "--client", "bob")
     node, client = (Certificates(folder / name).loaded.own for name in ("n1", "bob"))
     assert (node.role, node.hosts) == (Role.NODE, {"10.0.0.5", "node1.example.org"})
@@ -61,7 +61,7 @@ def test_a_node_may_be_anywhere_in_a_network(run: Run, folder: Path) -> None:
     assert own.hosts == {"10.0.0.1", "10.0.0.2", "node"}
 
 
-def test_all_is_closed_to_other_users(run: Run, folder: Path) -> None:
+def test_files_are_private_to_their_owner(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "::1")
     for path in (folder, *folder.rglob("*")):
@@ -79,7 +79,7 @@ def test_nothing_is_overwritten(run: Run, folder: Path) -> None:
     assert {path: path.read_bytes() for path in folder.rglob("*.pem")} == before
 
 
-def test_renewing_keeps_what_it_is_for(run: Run, folder: Path) -> None:
+def test_renewing_keeps_role_and_hosts(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "10.0.0.5", "--days", "1")
     before = Certificates(folder / "n1").loaded
@@ -121,8 +121,8 @@ def test_all_that_end_soon_are_renewed_and_no_others(run: Run, folder: Path) -> 
         run("issue", name, "--host", "10.0.0.5")
     run("issue", "--client", "bob", "--days", "20")
     expire(folder / "n1")
-    said = run("renew").splitlines()
-    assert [line.rpartition("/")[2] for line in said] == ["bob", "n1"]
+    output = run("renew").splitlines()
+    assert [line.rpartition("/")[2] for line in output] == ["bob", "n1"]
     assert Certificates(folder / "bob").loaded.own.role is Role.CLIENT
     assert run("renew") == ""
     assert len(run("renew", "--within", "1000").splitlines()) == 3
@@ -147,9 +147,9 @@ def test_rolling_over(run: Run, folder: Path) -> None:
     Certificates(folder / "n1")  # of the old authority, which is still trusted
     run("issue", "n2", "--host", "::1")
     assert len(run("show").splitlines()) == 4
-    told = run("roll-over", "--finish")
-    assert "certs issue n1 --renew" in told
-    assert "certs issue n2 --renew" not in told
+    output = run("roll-over", "--finish")
+    assert "certs issue n1 --renew" in output
+    assert "certs issue n2 --renew" not in output
     Certificates(folder / "n2")
     with pytest.raises(ConfigError, match="not in authorities"):
         Certificates(folder / "n1")
@@ -195,7 +195,7 @@ def test_an_authority_whose_key_others_may_read_is_not_used(run: Run, folder: Pa
         issue_to(folder, "n1", Role.NODE, ["::1"], 1)
 
 
-def test_without_the_package_that_makes_them(
+def test_without_the_cryptography_package(
     run: Run, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("init")

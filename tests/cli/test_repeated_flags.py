@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.cli import entry_point
+from map_reduce.cli.exit_status import EXIT_USAGE
+from map_reduce.cli.parser import build_parser
 from map_reduce.testing import __main__ as chaos_command
 
 OF_RUN = (
@@ -26,13 +27,13 @@ OF_RUN = (
 )
 def test_a_second_value_is_refused(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
-        entry_point._parser().parse_args(command.split())
-    assert caught.value.code == entry_point.EXIT_USAGE
+        build_parser().parse_args(command.split())
+    assert caught.value.code == EXIT_USAGE
     assert "takes one value" in capsys.readouterr().err
 
 
 def test_equal_values_and_overrides_of_settings_are_accepted() -> None:
-    parser = entry_point._parser()
+    parser = build_parser()
     parser.parse_args(["run", "a.txt", "--map", "other"])
     command = "run a.txt --map words --map words --memory 100 --memory 200 --sort --sort"
     options = parser.parse_args(command.split())
@@ -43,4 +44,4 @@ def test_equal_values_and_overrides_of_settings_are_accepted() -> None:
 def test_the_chaos_command_drops_no_run(flags: str) -> None:
     with pytest.raises(SystemExit) as caught:
         chaos_command.main([*flags.split(), "--rounds", "0"])
-    assert caught.value.code == entry_point.EXIT_USAGE
+    assert caught.value.code == EXIT_USAGE

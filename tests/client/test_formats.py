@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 
 from map_reduce.cli.output import write_results
 from map_reduce.errors import OutputError
-from map_reduce.writers.text import line_of
-from map_reduce.writers.values import encoded, json_encoder
+from map_reduce.writers.text import encoded, line_of
+from map_reduce.writers.values import json_encoder
 
 
 def read_csv(text: str) -> list[list[str]]:

@@ -22,7 +22,8 @@ from map_reduce.cli.output import largest
 from map_reduce.client.results.destinations import place_of, warn_of_name
 from map_reduce.client.results.save import file_name, save
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.writers.text import FORMATS, check_format, zstd
+from map_reduce.writers.compressors import zstd
+from map_reduce.writers.formats import FORMATS, check_format
 
 PARTS = [[[("a", 1), ("b", [2.5, None])], [("ü", True)]], [], [[("c d", "x y")]]]
 FLAT = [[("a", 1), ("b", [2.5, None]), ("ü", True)], [], [("c d", "x y")]]

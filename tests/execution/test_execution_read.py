@@ -38,7 +38,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
-from map_reduce.readers.lines import look
+from map_reduce.readers.encoding_detection import look
 
 REF = BlockRef("b", 0, b"")
 PACKERS: dict[str, Callable[[bytes], bytes]] = {

@@ -232,7 +232,7 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
 
 @pytest.mark.parametrize("compiled", [None, object()])
 def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
-    monkeypatch.setattr(health, "kernel", SimpleNamespace(compiled=compiled))
+    monkeypatch.setattr(doctor, "native", SimpleNamespace(compiled=compiled))
     told = [line for line in doctor._machine(None) if "without the compiled part" in line.text]
     assert [line.status for line in told] == ([0] if compiled is None else [])
 

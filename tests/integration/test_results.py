@@ -19,7 +19,7 @@ from map_reduce.errors import (
     ReduceError,
     UserCodeError,
 )
-from map_reduce.writers.text import BY_TASKS
+from map_reduce.writers.formats import BY_TASKS
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.cli import entry_point
+from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
 RELEASED = json.loads(Path(__file__).with_name("released_0_1_0.json").read_text())
@@ -67,7 +67,7 @@ def offered():
 
 def flags():
     """Every flag of every command."""
-    todo, found = [("map-reduce", entry_point._parser())], []
+    todo, found = [("map-reduce", build_parser())], []
     while todo:
         name, parser = todo.pop()
         for action in parser._actions:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from map_reduce.cli.entry_point import _parser
+from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.serve import stop_s_max
 
@@ -86,6 +86,6 @@ def test_the_service_and_its_installation_name_the_same_places() -> None:
     assert steps.count(f" {lines['User']}\n") == 1, "useradd makes this user"
     options = re.findall(r"NODE_OPTIONS=(.+)", steps)[0]
     _, *arguments = shlex.split(lines["ExecStart"].replace("$NODE_OPTIONS", options))
-    node = _parser().parse_args(arguments)
+    node = build_parser().parse_args(arguments)
     assert node.found
     assert f"{config.host}:{config.port}" in node.join

@@ -18,7 +18,7 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce import errors
-from map_reduce.cli.entry_point import _parser
+from map_reduce.cli.parser import build_parser
 from map_reduce.job import Options
 
 pytestmark = pytest.mark.long
@@ -208,7 +208,7 @@ def test_commands_parse(page):
     text = page.read_text(encoding="utf-8").replace("\\\n", "")
     for command in COMMAND.findall(text):
         arguments = shlex.split(re.split(r" [|>&]", command)[0])[1:]
-        assert _parser().parse_args(arguments).command, command
+        assert build_parser().parse_args(arguments).command, command
 
 
 NOTEBOOK = """
@@ -253,7 +253,7 @@ def test_the_tutorial_gives_what_is_stored_in_it():
 
 def flags():
     """Every command with its flags, but for those that are not for people."""
-    todo = [("map-reduce", _parser())]
+    todo = [("map-reduce", build_parser())]
     while todo:
         name, parser = todo.pop()
         for action in parser._actions:

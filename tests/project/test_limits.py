@@ -47,7 +47,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.readers.csv_rows import ROW_BYTES_MAX, ROW_LINES_MAX
-from map_reduce.readers.json_rows import ITEM_LETTERS_MAX
+from map_reduce.readers.json_array import ITEM_CHARACTERS_MAX
 from map_reduce.readers.split_reader import NESTED_MAX
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.shipping.functions import FUNCTIONS_BYTES_MAX, pickle_functions
@@ -67,7 +67,7 @@ TRANSPORT = inspect.signature(PyroTransport).parameters
         ("files and splits of a job", [SPEC_BYTES_MAX >> 20]),
         ("partitions of the keys", [PARTITIONS_MAX]),
         ("a row of CSV over several lines", [ROW_BYTES_MAX >> 20, ROW_LINES_MAX]),
-        ("an item of a JSON array", [ITEM_LETTERS_MAX >> 20]),
+        ("an item of a JSON array", [ITEM_CHARACTERS_MAX >> 20]),
         ("archives in archives", [NESTED_MAX]),
         ("counters of a job", [COUNTERS_MAX, NAME_CHARACTERS_MAX]),
         ("bad records that are listed", [BAD_RECORDS_KEPT_MAX]),
@@ -186,7 +186,7 @@ def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(20)
 def test_an_item_of_an_array_without_an_end(tmp_path: Path) -> None:
-    path = long(tmp_path / "a.json", '[1, "', "a", ITEM_LETTERS_MAX + (2 << 20))
+    path = long(tmp_path / "a.json", '[1, "', "a", ITEM_CHARACTERS_MAX + (2 << 20))
     with at_most(1000), pytest.raises(InputUnreadableError, match=r"item 1 .* not end within 268"):
         read(JsonArray(path))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.cli.entry_point import _parser
+from map_reduce.cli.parser import build_parser
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -37,7 +37,7 @@ def test_the_snippet_prints_what_the_readme_says(tmp_path):
 def test_every_command_is_in_the_readme_and_has_help(command, capsys):
     assert f"map-reduce {command}" in README
     with pytest.raises(SystemExit) as end:
-        _parser().parse_args([command, "--help"])
+        build_parser().parse_args([command, "--help"])
     assert end.value.code == 0
     assert "usage: map-reduce" in capsys.readouterr().out
 
@@ -47,4 +47,4 @@ def test_the_commands_of_the_readme_parse():
     assert len(commands) >= 6
     for command in commands:
         arguments = [word.strip("'") for word in command.split()]
-        assert _parser().parse_args(arguments).command
+        assert build_parser().parse_args(arguments).command

@@ -40,7 +40,7 @@ def test_only_what_is_counted_inside_is_collected() -> None:
     assert (outer, inner) == ({"kept": 2}, {"kept": -2})
 
 
-def test_a_counter_travels() -> None:
+def test_a_counter_can_be_pickled() -> None:
     copy = pickle.loads(pickle.dumps(counter("x")))
     with counting() as counted:
         copy.add()
@@ -48,7 +48,7 @@ def test_a_counter_travels() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * (NAME_CHARACTERS_MAX + 1), 3, None, b"x", "a\nb"])
-def test_names_that_cannot_be(name: str) -> None:
+def test_invalid_names_are_refused(name: str) -> None:
     with pytest.raises(CounterError, match="counter's name"):
         counter(name)
 
@@ -89,7 +89,7 @@ def test_threads_of_user_code_count_exactly() -> None:
     assert counted == {"x": 8000}
 
 
-def test_a_thread_is_told_when_it_cannot_be_known_for_whom_it_counts() -> None:
+def test_counting_in_a_thread_of_an_unknown_attempt_raises() -> None:
     errors: list[CounterError] = []
 
     def stray() -> None:

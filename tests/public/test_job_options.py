@@ -12,7 +12,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages import TaskRules
 
 
-def test_nothing_asked_for() -> None:
+def test_default_options() -> None:
     assert Options().skip is None
     assert _rules(Options()) == TaskRules()
 
@@ -39,13 +39,13 @@ def test_texts_for_what_to_do_about_bad_records(text: str, skip: Skip | None) ->
 
 
 @pytest.mark.parametrize("text", ["", "skip", "skip:", "skip:-1", "skip:1.5", "skip:%", "ignore"])
-def test_texts_that_mean_nothing(text: str) -> None:
+def test_invalid_texts_are_refused(text: str) -> None:
     with pytest.raises(ConfigError, match=r"on_bad_record is .* it can be 'fail', 'skip:10'"):
         Options(on_bad_record=text)
 
 
 @pytest.mark.parametrize(
-    "given",
+    "arguments",
     [
         {},
         {"up_to": 1, "share": 0.1},
@@ -58,13 +58,13 @@ def test_texts_that_mean_nothing(text: str) -> None:
         {"share": "1%"},
     ],
 )
-def test_limits_that_are_none(given: dict[str, Any]) -> None:
+def test_invalid_skip_limits_are_refused(arguments: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="Skip"):
-        Skip(**given)
+        Skip(**arguments)
 
 
 @pytest.mark.parametrize(
-    "given",
+    "arguments",
     [
         {"on_bad_record": 3},
         {"on_bad_record": None},
@@ -81,9 +81,9 @@ def test_limits_that_are_none(given: dict[str, Any]) -> None:
         {"result_ttl_s": 0.5},
     ],
 )
-def test_options_out_of_their_range(given: dict[str, Any]) -> None:
+def test_options_out_of_their_range(arguments: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=ANY_OPTION):
-        Options(**given)
+        Options(**arguments)
 
 
 def test_options_are_no_dict() -> None:

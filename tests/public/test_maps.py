@@ -17,9 +17,9 @@ LOG = '192.0.2.4 - - [14/Mar/2026:06:00:12 +0000] "GET /books HTTP/1.1" 200 5120
 ROW = {"city": "Rome", "amount": "2.5"}
 
 
-def spelt(given):
+def spelt(parameter):
     """The same in every process."""
-    return getattr(given, "__name__", ascii(given))
+    return getattr(parameter, "__name__", ascii(parameter))
 
 
 def test_there_are_those_that_the_documentation_names():
@@ -60,7 +60,7 @@ def test_there_are_those_that_the_documentation_names():
     ],
     ids=spelt,
 )  # fmt: skip
-def test_by_hand(function, record, pairs):
+def test_direct_calls(function, record, pairs):
     got = function(0, record)
     assert got == pairs
     assert list(map(repr, got)) == list(map(repr, pairs))
@@ -116,7 +116,7 @@ def test_invalid_arguments_are_refused_at_once(make, says):
     [maps.words, maps.lines, maps.matches(re.compile("b", re.I)), maps.fields([2, 1], " ")],
     ids=spelt,
 )
-def test_they_travel_and_name_the_job(function):
+def test_maps_can_be_pickled_and_name_the_job(function):
     came = pickle.loads(dumps((function,)))[0]
     assert came(0, "a B") == function(0, "a B") != []
     job = Job(function, reducers.count)
@@ -157,7 +157,7 @@ def test_a_pattern_is_taken_as_it_stands(text):
         ("matches('a(')", "not a regular expression"),
     ],
 )
-def test_slips_get_a_hint(text, says):
+def test_typing_errors_get_a_hint(text, says):
     with pytest.raises(FunctionError, match=says):
         load_function(text, "map")
 

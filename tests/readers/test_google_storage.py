@@ -21,7 +21,7 @@ from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
-from map_reduce.readers.storage import remote
+from map_reduce.readers.storage import connections, range_reader
 
 pytestmark = pytest.mark.long
 
@@ -44,7 +44,7 @@ def storage_options() -> Iterator[dict[str, Any]]:
             # Anonymous: or else gcsfs looks for credentials elsewhere.
             yield {"endpoint_url": f"http://127.0.0.1:{port}", "token": "anon"}
         finally:
-            remote.disconnect()
+            connections.disconnect()
             server.stop()
 
 
@@ -54,7 +54,7 @@ def test_files_are_found_cut_and_read(
     import fsspec
 
     monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
+    monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)
     files.pipe_file("books/logs/b.txt", b"one\ntwo\n")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from test_text_as_it_is import records_of, shrink
+from reader_helpers import records_of, shrink
 
 from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
@@ -46,7 +46,7 @@ def test_lines_appended_later_are_read_by_the_next_job(log: Path) -> None:
     assert len(lines_of(plan_of(log))) == 19
 
 
-def test_a_packed_log_too(log: Path) -> None:
+def test_a_compressed_log_can_grow(log: Path) -> None:
     log.write_bytes(gzip.compress(b"one\n"))
     plan = plan_of(log)
     with log.open("ab") as file:

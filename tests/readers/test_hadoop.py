@@ -16,8 +16,8 @@ pytest.importorskip("pyarrow", reason="of the extra parquet")
 import pyarrow
 from hadoop_server import BLOCK_BYTES, Hadoop, hadoop
 from pyarrow import parquet
+from reader_helpers import records_of
 from store_servers import nothing_kept
-from test_text_as_it_is import records_of
 
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
@@ -27,7 +27,7 @@ from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.readers.storage import hdfs, remote
+from map_reduce.readers.storage import file_systems, time_limits
 
 pytestmark = [
     pytest.mark.slow,
@@ -71,8 +71,8 @@ def root(server: Hadoop, request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def files(server: Hadoop) -> Any:
     """The file system, to put files there."""
-    options = hdfs.class_of("hdfs")._get_kwargs_from_urls(server.address)
-    files = hdfs.file_system("hdfs", options, (20, 20))
+    options = file_systems.file_system_class("hdfs")._get_kwargs_from_urls(server.address)
+    files = file_systems.open_file_system("hdfs", options, (20, 20))
     table = io.BytesIO()
     parquet.write_table(pyarrow.table({"city": ["Rome", "Oslo"], "amount": [3, 4]}), table)
     for path, data in {
@@ -148,7 +148,7 @@ def test_a_node_that_ends_while_its_file_is_read(
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()
-    monkeypatch.setattr(remote, "PAUSES_S", (0.01,))
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.01,))
     with pytest.raises(InputUnreadableError, match="after several tries: "):
         lines.extend(records)
     assert lines == WORDS.splitlines()[: len(lines)]

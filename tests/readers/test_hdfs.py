@@ -16,8 +16,8 @@ pytest.importorskip("pyarrow", reason="of the extra parquet")
 import pyarrow.fs as pyarrow_fs
 from fsspec.implementations.arrow import HadoopFileSystem
 from loopback_only import loopback_only, refusing
+from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
-from test_text_as_it_is import records_of
 
 from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_splits import file_plan
@@ -25,8 +25,8 @@ from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.job import Csv
 from map_reduce.messages import Split
+from map_reduce.readers.storage import connections, range_reader, time_limits
 from map_reduce.readers.storage import hdfs as storage_hdfs
-from map_reduce.readers.storage import remote
 
 LINES = [f"line {number} of a book" for number in range(2000)]
 TEXT = "\n".join(LINES).encode()
@@ -42,9 +42,9 @@ def module_hdfs() -> Iterator[HdfsServer]:
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
     monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 1000)
-    monkeypatch.setattr(remote, "PAUSES_S", (0.001, 0.001))
-    monkeypatch.setitem(storage_hdfs._QUICK, "dfs.client.failover.sleep.base.millis", "1")
+    monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")
     module_hdfs.renew()
     return module_hdfs
 
@@ -84,20 +84,20 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
 def test_a_failed_request_to_a_data_node_is_repeated(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remote.disconnect()
-    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.3)
+    connections.disconnect()
+    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.3)
     hdfs.files = {"a.txt": b"few"}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.failing["a.txt"] = 2, how
     assert read(splits) == [(0, "few")]
     hdfs.failing["a.txt"] = 1000, how
-    said = "within 0.3 s" if how == "silent" else ""
-    with pytest.raises(InputUnreadableError, match=f"a.txt', after several tries: .*{said}"):
+    message = "within 0.3 s" if how == "silent" else ""
+    with pytest.raises(InputUnreadableError, match=f"a.txt', after several tries: .*{message}"):
         read(splits)
-    remote.disconnect()
+    connections.disconnect()
 
 
-def test_a_file_is_what_it_was_at_submission(hdfs: HdfsServer) -> None:
+def test_a_file_that_changed_after_submission_is_an_error(hdfs: HdfsServer) -> None:
     hdfs.files = {"a.txt": TEXT}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.changed_ms += 1
@@ -143,7 +143,7 @@ class LocalHadoop:
 def test_addresses_by_hadoops_own_library(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remote.disconnect()
+    connections.disconnect()
     monkeypatch.setattr(pyarrow_fs, "HadoopFileSystem", LocalHadoop)
     monkeypatch.setitem(sys.modules["fsspec.registry"]._registry, "hdfs", HadoopFileSystem)
     monkeypatch.setattr(LocalHadoop, "folder", str(tmp_path))
@@ -163,4 +163,4 @@ def test_addresses_by_hadoops_own_library(
     (tmp_path / "logs" / "a b.txt").write_bytes(TEXT + b"!")
     with pytest.raises(InputChangedError, match=r"a b\.txt has changed"):
         read(splits)
-    remote.disconnect()
+    connections.disconnect()

@@ -16,8 +16,7 @@ import polars as pl
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from test_rows import records
-from test_text_as_it_is import blocks, records_of, shrink
+from reader_helpers import blocks, records, records_of, shrink
 
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
@@ -25,7 +24,7 @@ from map_reduce.client.inputs.kinds import ItemInput, read_input
 from map_reduce.client.inputs.sampling import picked_rows
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.job import Files, Parquet
-from map_reduce.readers import tables
+from map_reduce.readers import pyarrow_import
 from map_reduce.readers.frames import FrameRows
 
 DAY = datetime.datetime(2024, 2, 29, 12, 0, 0, 1)
@@ -75,8 +74,10 @@ def test_rows_are_those_of_the_file(
     with pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, read_bytes)
         assert records(Parquet(path), tmp_path) == list(enumerate(expected))
-        some = records(Parquet(path, columns=["parts", "n"]), tmp_path)
-        assert [row for _, row in some] == [{"n": r["n"], "parts": r["parts"]} for r in expected]
+        selected = records(Parquet(path, columns=["parts", "n"]), tmp_path)
+        assert [row for _, row in selected] == [
+            {"n": r["n"], "parts": r["parts"]} for r in expected
+        ]
         found = []
         for number, batch in _of_splits(Parquet(path, batches=True)):
             assert number == len(found)
@@ -128,7 +129,7 @@ def test_an_arrow_file_of_polars(tmp_path: Path) -> None:
     assert list(FrameRows.of(frame)) == expected
 
 
-def test_mistakes_are_named(tmp_path: Path) -> None:
+def test_invalid_input_is_explained(tmp_path: Path) -> None:
     save(tmp_path / "a.parquet", table(3), 3)
     with pytest.raises(InputError, match=r"no column 'town'; it has 'n', 'city'"):
         records(Parquet(tmp_path / "a.parquet", columns=["town"]), tmp_path)
@@ -151,7 +152,7 @@ def test_from_a_pipe(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
-def test_columns_that_folders_tell(tmp_path: Path, suffix: str) -> None:
+def test_partition_folders_become_columns(tmp_path: Path, suffix: str) -> None:
     """As Spark, Dask and pyarrow save tables that are parted."""
     for number, town in enumerate(("Rome", "S%C3%A3o [x]", "__HIVE_DEFAULT_PARTITION__")):
         folder = tmp_path / "sales [1]" / f"year=202{number}" / f"town={town}"
@@ -272,7 +273,7 @@ def test_a_file_with_two_columns_of_one_name(tmp_path: Path) -> None:
         records(Parquet(tmp_path / "a"), tmp_path)
 
 
-def test_a_frame_that_is_still_to_be_calculated() -> None:
+def test_a_lazy_frame() -> None:
     with pytest.raises(InputTypeError, match=r"LazyFrame.* pass the result of its collect\(\)"):
         read_input(pl.LazyFrame({"a": [1]}))
 
@@ -287,6 +288,6 @@ def test_a_column_alone_is_a_list_of_values() -> None:
 def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "pyarrow", None)
     with pytest.raises(InputError, match=r"pip install 'map-reduce\[parquet\]'"):
-        tables.arrow()
+        pyarrow_import.import_pyarrow()
     with pytest.raises(InputTypeError, match=r"or pass frame.to_dicts\(\)"):
         read_input(pl.DataFrame(ROWS))

@@ -72,7 +72,7 @@ def test_a_damaged_file_in_an_archive_leaves_the_others(tmp_path: Path, pipe: Pa
 
 
 @pytest.mark.skipif(not Path("/proc/version").exists(), reason="only Linux has it")
-def test_a_file_of_the_kernel_has_no_size() -> None:
+def test_a_virtual_file_without_a_size_is_read() -> None:
     [block] = file_blocks(read_input("/proc/version"), 2)  # type: ignore[arg-type]
     assert isinstance(block, TextBlock)
     assert block.data.startswith(b"Linux version")

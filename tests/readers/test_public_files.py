@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_rows import records
-from test_text_as_it_is import records_of
+from reader_helpers import records, records_of
 
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input

@@ -22,7 +22,7 @@ from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import InputUnreadableError, OutputError
 from map_reduce.execution.batches import batches_of
 from map_reduce.messages import FileText, TextFormat
-from map_reduce.readers.storage import remote
+from map_reduce.readers.storage import connections, remote, time_limits
 
 TEXT = b"one\ntwo\n"
 
@@ -30,12 +30,12 @@ TEXT = b"one\ntwo\n"
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a server that never answers. There the limits are short."""
-    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.1)
-    monkeypatch.setattr(remote, "LIST_S_MAX", 0.1)
-    monkeypatch.setattr(remote, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.1)
+    monkeypatch.setattr(time_limits, "LIST_S_MAX", 0.1)
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001,))
     with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
-    remote.disconnect()
+    connections.disconnect()
     for thread in threading.enumerate():
         if thread.name == "map-reduce-store":
             thread.join()  # the server is gone, so it ends with an error
@@ -100,7 +100,7 @@ def records(address: str) -> list[Any]:
 @pytest.mark.parametrize("what", ["connect", "info", "read"])
 def test_no_read_waits_forever(mute: str, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert records(mute) == ["one", "two"]
-    remote.disconnect()
+    connections.disconnect()
     monkeypatch.setattr(Mute, "mute", {what})
     with pytest.raises(InputUnreadableError, match=r"a\.txt'.*: no answer within 0\.1 s. Check"):
         records(mute)
@@ -108,7 +108,7 @@ def test_no_read_waits_forever(mute: str, what: str, monkeypatch: pytest.MonkeyP
     assert records(mute) == ["one", "two"], "a new connection"
 
 
-def test_neither_does_a_list_of_files(mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_listing_waits_forever(mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mute, "mute", {"glob"})
     monkeypatch.setattr(Mute, "info", lambda *_: (_ for _ in ()).throw(FileNotFoundError()))
     with pytest.raises(InputUnreadableError, match=r"\*\.txt': no answer within"):
@@ -120,7 +120,7 @@ def test_a_file_that_is_fetched_whole_has_to_grow(
 ) -> None:
     monkeypatch.setattr(Mute, "mute", {"get"})
     with pytest.raises(InputUnreadableError, match="no answer within"):
-        remote.fetched(FileText(mute, 0, 0, 0, 0, 0, TextFormat()))
+        remote.download_file(FileText(mute, 0, 0, 0, 0, 0, TextFormat()))
 
 
 def test_ftp_waits_for_a_greeting(silent: str) -> None:
@@ -128,7 +128,7 @@ def test_ftp_waits_for_a_greeting(silent: str) -> None:
         read_input(f"ftp://{silent}/a.txt")
 
 
-def test_neither_does_saving(silent: str) -> None:
+def test_saving_does_not_wait_forever(silent: str) -> None:
     pytest.importorskip("s3fs", reason="of the extra test")
     options = {"key": "any", "secret": "any", "endpoint_url": f"http://{silent}"}
     with pytest.raises(

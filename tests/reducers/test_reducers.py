@@ -79,13 +79,13 @@ def test_floats_of_few_bits_do_not_round_other_numbers():
 
 
 @pytest.mark.parametrize("name", SINGLE)
-def test_they_travel_by_name(name):
+def test_reducers_are_pickled_by_name(name):
     reducer = getattr(reducers, name)
     assert repr(reducer) == f"reducers.{name}"
     assert pickle.loads(dumps((reducer,)))[0] is reducer
 
 
-def test_a_top_travels_with_its_key_function():
+def test_a_top_is_pickled_with_its_key_function():
     top = pickle.loads(dumps(reducers.top(2, key=lambda text: -len(text))))
     assert top("k", ["aaa", "b", "cc", "d"]) == ["b", "d"]
     assert repr(top) == "reducers.top(2, key=…)"
@@ -112,7 +112,7 @@ def test_a_top_travels_with_its_key_function():
         ("collect", [2, 1, 2], [2, 1, 2]),
     ],
 )
-def test_by_hand(name, values, expected):
+def test_direct_calls(name, values, expected):
     got = getattr(reducers, name)("key", values)
     assert got == expected
     assert type(got) is type(expected)

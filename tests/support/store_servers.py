@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pytest
 from fsspec import asyn
 
-from map_reduce.readers.storage import remote
+from map_reduce.readers.storage import connections
 
 SECRET = "s3cr3t-of-the-tests"  # pragma: allowlist secret
 KEY = "key-of-the-tests"
@@ -35,7 +35,7 @@ def nothing_kept() -> Iterator[None]:
     try:
         yield
     finally:
-        remote.disconnect()
+        connections.disconnect()
         gc.collect()
         loop, thread = asyn.loop[0], asyn.iothread[0]
         if loop is not None:
@@ -261,7 +261,7 @@ def web_server(kind: type[W] = WebServer) -> Iterator[W]:
     try:
         yield server
     finally:
-        remote.disconnect()
+        connections.disconnect()
         server.close()
 
 
@@ -310,5 +310,5 @@ def s3_server() -> Iterator[S3Server]:
             yield made
             del made.files  # with its connections
     finally:
-        remote.disconnect()
+        connections.disconnect()
         server.stop()

@@ -27,7 +27,7 @@ from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.history import NEW, History, encoded
 from map_reduce.messages import PastJob, Progress
-from map_reduce.readers.storage import remote
+from map_reduce.readers.storage import time_limits
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
 
 HIDDEN = "c0ffee5ec2e7"
@@ -72,7 +72,7 @@ def error_text(data: object) -> str:
 def test_errors_and_logs_of_an_address(
     web: WebServer, link: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001,))
     caplog.set_level("DEBUG")
     with refusing() as nobody:
         paths = ("missing", "busy", "reset", "circle", "moved", "echo", "echo/*.txt", "no/*.txt")

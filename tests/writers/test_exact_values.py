@@ -38,7 +38,7 @@ from map_reduce.job import Parquet
 from map_reduce.readers import tables
 from map_reduce.readers.lines import Undecodable
 from map_reduce.writers.arrow import table_of
-from map_reduce.writers.arrow_arrays import to_pandas
+from map_reduce.writers.pandas_frames import to_pandas
 from map_reduce.writers.text import line_of
 
 DAY = date(2024, 3, 9)
@@ -68,8 +68,10 @@ def text_of(value: Any) -> str:
 
 def read(source: Any, *, keep_bad: bool = False) -> list[Any]:
     """The records that map gets."""
-    given: Any = read_input(source)
-    splits = file_plan(given, 2).splits if isinstance(source, Parquet) else item_chunks(given, 2)
+    job_input: Any = read_input(source)
+    splits = (
+        file_plan(job_input, 2).splits if isinstance(source, Parquet) else item_chunks(job_input, 2)
+    )
     batches = (batch for split in splits for batch in batches_of(split, None, keep_bad=keep_bad))
     return [value for batch in batches for value in batch.values]
 
@@ -183,7 +185,9 @@ ARROW_COLUMNS = [
         for form in forms.split()
     ],
 )
-def test_arrow_columns_in(tmp_path: Path, column: Any, expected: list[Any], form: str) -> None:
+def test_arrow_columns_are_read_exactly(
+    tmp_path: Path, column: Any, expected: list[Any], form: str
+) -> None:
     source = as_input(pa.table({"x": column}), form, tmp_path)
     rows = read(source, keep_bad=True)
     assert text_of([BAD if type(row) is Undecodable else row["x"] for row in rows]) == text_of(
@@ -241,7 +245,7 @@ FRAME_COLUMNS = [
 
 
 @pytest.mark.parametrize(("column", "expected"), FRAME_COLUMNS, ids=range(len(FRAME_COLUMNS)))
-def test_frame_columns_in(column: Any, expected: Any) -> None:
+def test_frame_columns_are_read_exactly(column: Any, expected: Any) -> None:
     make = {pd.Series: pd.DataFrame, pl.Series: pl.DataFrame}.get(type(column), pa.table)
     frame = make({"x": column})
     if expected is BAD:
@@ -428,7 +432,9 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
 
 @pytest.mark.parametrize("form", ["arrow", "pandas", "one batch", "batches", "tasks"])
 @pytest.mark.parametrize(("values", "expected"), RESULTS, ids=range(len(RESULTS)))
-def test_results_out(tmp_path: Path, values: list[Any], expected: Any, form: str) -> None:
+def test_results_become_exact_columns(
+    tmp_path: Path, values: list[Any], expected: Any, form: str
+) -> None:
     if expected is BAD:
         with pytest.raises(OutputError, match="column 'value'"):
             written(values, form, tmp_path)

@@ -29,16 +29,10 @@ from map_reduce.client.inputs.item_splits import last_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputChangedError, InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.readers.encoding_detection import LOOK_BYTES, look
 from map_reduce.readers.kinds import begin, kind_of
-from map_reduce.readers.lines import (
-    LOOK_BYTES,
-    LineEnds,
-    Lines,
-    Undecodable,
-    line_ends,
-    lines_backwards,
-    look,
-)
+from map_reduce.readers.line_endings import LineEnds, line_ends, lines_backwards
+from map_reduce.readers.lines import Lines, Undecodable
 from map_reduce.readers.split_reader import (
     Text,
     open_split,
@@ -52,7 +46,7 @@ from map_reduce.server.configs import processors
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:
-    from map_reduce.readers.storage.remote import StoreFile
+    from map_reduce.readers.storage.range_reader import StoreFile
 
 log = Log(__name__)
 

@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from map_reduce.readers import split_reader
     from map_reduce.readers.storage import local, patterns, table_folders
     from map_reduce.readers.storage.addresses import FoundFiles
-    from map_reduce.readers.storage.remote import StoredFile
+    from map_reduce.readers.storage.file_status import StoredFile
 else:  # only for files
     glob = Late("glob")
     split_reader = Late("map_reduce.readers.split_reader")
@@ -561,7 +561,7 @@ def _files(
         raise errors[0]
     stored = at_addresses.stored
     if readers_kinds.kind_of(format).is_table:
-        from map_reduce.readers.tables import texts_in_folders
+        from map_reduce.readers.partition_columns import texts_in_folders
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
@@ -741,7 +741,7 @@ class _Addresses:
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
         """Return the file's address, whether it can be read only as a whole, and its size. Raises
         InputError."""
-        from map_reduce.readers.storage.remote import storage_for
+        from map_reduce.readers.storage.file_status import storage_for
 
         if file.error is not None:
             raise file.error

@@ -20,7 +20,7 @@ from map_reduce.client.inputs.file_splits import TextBlock
 from map_reduce.client.inputs.kinds import FileInput, stat_file, warn
 from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
-from map_reduce.readers import lines
+from map_reduce.readers import line_endings
 from map_reduce.readers.storage import local
 
 FILES_MAX = 3
@@ -166,7 +166,7 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     start -= start % 4  # a character has up to four bytes
     with local.open_file(whole.path) as file:
         data = file.read_at(start, LOOK_BYTES + 4)
-    cut = lines.line_ends(block.format).first(data)
+    cut = line_endings.line_ends(block.format).first(data)
     rows = file_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
         len(data)
     )

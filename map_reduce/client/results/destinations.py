@@ -20,17 +20,20 @@ from map_reduce.messages import Storage
 from map_reduce.readers.storage.local import broken_address, is_address
 from map_reduce.util.lazy import Late, Log
 from map_reduce.util.redaction import redact_address
-from map_reduce.writers.text import split_format
+from map_reduce.writers.formats import split_format
 
 if TYPE_CHECKING:
     import tempfile
     from concurrent import futures
 
-    from map_reduce.readers.storage import hdfs, remote
+    from map_reduce.readers.storage import hdfs, remote, store_errors
     from map_reduce.readers.storage import hdfs as storage_hdfs
+    from map_reduce.readers.storage import store as storage_store
 else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
     remote = Late("map_reduce.readers.storage.remote")
+    store_errors = Late("map_reduce.readers.storage.store_errors")
+    storage_store = Late("map_reduce.readers.storage.store")
     storage_hdfs = Late("map_reduce.readers.storage.hdfs")
     hdfs = Late("map_reduce.readers.storage.hdfs")
 
@@ -96,7 +99,10 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in (*remote.OBJECT_STORES, *storage_hdfs.SCHEMES):
+    if path.partition("://")[0].lower() not in (
+        *storage_store.OBJECT_STORES,
+        *storage_hdfs.SCHEMES,
+    ):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
@@ -271,7 +277,9 @@ class InStore:
     def __init__(self, address: str, options: str) -> None:
         self._address = address
         self._shown = redact_address(address)
-        self._said = partial(remote.explained, storage=Storage(options=options), address=address)
+        self._said = partial(
+            store_errors.explained, storage=Storage(options=options), address=address
+        )
         try:
             store = remote.store_of(address, Storage(options=options))
         except InputError as error:

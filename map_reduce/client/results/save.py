@@ -23,8 +23,9 @@ from map_reduce.pickling import dumps
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import Late
-from map_reduce.writers.text import line_of, packer, split_format
-from map_reduce.writers.values import encoded, unfit
+from map_reduce.writers.compressors import packer
+from map_reduce.writers.formats import split_format, unfit
+from map_reduce.writers.text import encoded, line_of
 
 if TYPE_CHECKING:
     import shutil
@@ -234,10 +235,8 @@ def _pack(path: Path, packing: str) -> None:
 
 
 def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import (
-        table_of,  # few jobs write Parquet
-        write_parquet,  # few jobs write Parquet
-    )
+    from map_reduce.writers.arrow import table_of
+    from map_reduce.writers.parquet import write_parquet
 
     def tables(path: Path) -> Iterator[Any]:
         with open(path, "rb") as file:
@@ -256,7 +255,7 @@ def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
 
 
 def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import align
+    from map_reduce.writers.parquet import align
 
     align([path for _, path in written])
     return written

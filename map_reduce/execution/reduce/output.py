@@ -7,10 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.errors import (
-    MapReduceError,
-    ReduceError,
-)
+from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.failures import Stopped, shown
 from map_reduce.execution.functions import Form, Formatted, Packing
 from map_reduce.execution.shuffle.serialization import (
@@ -24,8 +21,9 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.work import BlockRef, OutputPart
 from map_reduce.util.native import compiled
-from map_reduce.writers.text import line_of, packer
-from map_reduce.writers.values import encoded as bytes_of_lines
+from map_reduce.writers.compressors import packer
+from map_reduce.writers.text import encoded as bytes_of_lines
+from map_reduce.writers.text import line_of
 
 # ----------------------------------------------------------------------
 # Writes the results of a reduce task, in parts of limited size.
@@ -221,10 +219,8 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises Stopped if the results have no common columns."""
-        from map_reduce.writers.arrow import (
-            table_of,  # late, as above
-            write_parquet,  # late, as above
-        )
+        from map_reduce.writers.arrow import table_of
+        from map_reduce.writers.parquet import write_parquet
 
         made = super().finish()
 

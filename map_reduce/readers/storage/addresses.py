@@ -1,4 +1,6 @@
-"""Finds the files that addresses name: one file, the matches of a pattern, or a table's folder.
+"""Finds the files that an address names in a remote store.
+
+An address can name one file, the matches of a pattern, or the folder of a table.
 
 A pattern is matched by listing only the folders that it can enter. The ``glob`` of fsspec is not
 used, because it leaves out files without an error: those in folders that cannot be listed, keys
@@ -17,20 +19,19 @@ from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.work import Storage
-from map_reduce.readers.storage import remote, table_folders
-from map_reduce.readers.storage.content_encoding import decoded
+from map_reduce.readers.storage import file_status, store_errors, table_folders, time_limits
+from map_reduce.readers.storage import store as storage_store
+from map_reduce.readers.storage.content_encoding import decode_content
+from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.patterns import PathPattern, without_temporary
-from map_reduce.readers.storage.remote import (
-    FolderError,
-    RemoteStore,
-    StoredFile,
-    WebStore,
-    store_of,
-)
+from map_reduce.readers.storage.remote import store_of
+from map_reduce.readers.storage.store import RemoteStore
+from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_listing import path_below, with_credentials
+from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import redact_address
 
-AT_ONCE = 16
+LOOKUP_THREADS = 16
 """How many files or folders are looked up at the same time."""
 
 DEPTH_MAX = 32
@@ -56,36 +57,37 @@ class FoundFiles(NamedTuple):
 def look_up(
     addresses: Sequence[str], storage: Storage, *, of_tables: bool = False
 ) -> dict[str, FoundFiles]:
-    """Call :func:`find` for several addresses at once. An error takes the place of the files."""
+    """Call :func:`find_files` for several addresses at once. Errors are returned, not raised."""
 
-    def look(address: str) -> FoundFiles:
+    def find_or_error(address: str) -> FoundFiles:
         try:
-            return find(address, storage, of_tables=of_tables)
+            return find_files(address, storage, of_tables=of_tables)
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
-    return dict(zip(distinct, _in_threads(look, distinct), strict=True))
+    return dict(zip(distinct, _in_threads(find_or_error, distinct), strict=True))
 
 
-def find(address: str, storage: Storage, *, of_tables: bool = False) -> FoundFiles:
+def find_files(address: str, storage: Storage, *, of_tables: bool = False) -> FoundFiles:
     """Return the file at an address, or the files that match it as a pattern, sorted by name.
 
     Args:
         of_tables: the files are tables, so the address can also be that of a table's folder.
 
     Raises:
-        InputMissingError, InputUnreadableError: see their names.
+        InputMissingError: there is no such file, or no match.
+        InputUnreadableError: the store cannot be read or listed.
     """
     store = store_of(address, storage)
-    store.hurries = True
+    store.fails_fast = True
     if isinstance(store, WebStore) and store.is_pattern():
         return _WebSearch(store).matches(of_tables=of_tables)
     try:
-        if found := store.look():
-            if found.size == 0 or address.endswith("/"):
-                store.refuse_prefix()
-            return FoundFiles([found])
+        if file := store.stat():
+            if file.size == 0 or address.endswith("/"):
+                store.check_not_folder()
+            return FoundFiles([file])
     except FolderError as error:
         if not of_tables:
             raise InputUnreadableError(str(error)) from None
@@ -98,7 +100,7 @@ def find(address: str, storage: Storage, *, of_tables: bool = False) -> FoundFil
 def _in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
     if len(items) < 2:
         return list(map(function, items))
-    with ThreadPoolExecutor(AT_ONCE, "map-reduce-look-up") as threads:
+    with ThreadPoolExecutor(LOOKUP_THREADS, "map-reduce-look-up") as threads:
         return list(threads.map(function, items))
 
 
@@ -122,10 +124,10 @@ class _FileSearch:
         self._pattern = pattern
         self._warnings: list[str] = []
         self._folders: set[_Names] = set()  # all that were seen
-        self._until_s = time.monotonic() + remote.LIST_S_MAX
+        self._until_s = time.monotonic() + time_limits.LIST_S_MAX
 
     def matches(self, *, of_tables: bool) -> FoundFiles:
-        """Return the matching files. Raises as :func:`find`."""
+        """Return the matching files. Raises as :func:`find_files`."""
         files = self._files()
         kept = without_temporary(self._store.address, list(files), self._warnings)
         if of_tables:
@@ -161,7 +163,7 @@ class _FileSearch:
         try:
             return self._list(folder)
         except InputError as error:
-            if folder.path and not remote.is_temporary(error):
+            if folder.path and not store_errors.is_transient_error(error):
                 self._warnings.append(f"the files of a folder are left out: {error}")
             elif not isinstance(error, InputMissingError):
                 raise
@@ -169,15 +171,15 @@ class _FileSearch:
 
     def _check_time(self) -> None:
         if time.monotonic() > self._until_s:
-            raise remote.temporary(
+            raise store_errors.transient_error(
                 f"the files of {redact_address(self._store.address)!r} were not listed within "
-                f"{remote.LIST_S_MAX:g} s; pass several narrower patterns"
+                f"{time_limits.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
     def _refuse_versioned_tables(self, paths: Sequence[str]) -> None:
         table_folders.refuse_versioned_tables(
             paths,
-            lambda folders: _in_threads(self._names_in, folders),
+            lambda folders: _in_threads(self._list_names, folders),
             lambda logs: _in_threads(self._read, logs),
         )
 
@@ -185,13 +187,13 @@ class _FileSearch:
         """Return the contents of a file."""
         with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
             encodings = store_of(address, self._store.storage).download(file.name)
-            return b"".join(decoded(file, encodings, redact_address(address)))
+            return b"".join(decode_content(file, encodings, redact_address(address)))
 
     def _list(self, folder: _ListedEntry) -> list[_ListedEntry]:
         """Return the entries of a folder; they can be at any depth below it."""
         raise NotImplementedError
 
-    def _names_in(self, folder: str) -> list[str] | None:
+    def _list_names(self, folder: str) -> list[str] | None:
         """Return the names in a folder, or None if it is empty, missing or not accessible."""
         raise NotImplementedError
 
@@ -212,8 +214,11 @@ class _StoreSearch(_FileSearch):
         if is_folder:
             root, parts = address, ["**"]
         else:
-            root, parts = _split(address, "*?[", len(self._server))
-        if len(root) < len(self._server) and address.partition("://")[0] in remote.OBJECT_STORES:
+            root, parts = _split_at_wildcard(address, "*?[", len(self._server))
+        if (
+            len(root) < len(self._server)
+            and address.partition("://")[0] in storage_store.OBJECT_STORES
+        ):
             raise InputUnreadableError(
                 f"{redact_address(address)!r} has a wildcard in the name of its bucket; pass a "
                 "pattern for each bucket"
@@ -221,13 +226,13 @@ class _StoreSearch(_FileSearch):
         super().__init__(store, root, PathPattern(parts))
 
     def table(self) -> FoundFiles:
-        """Return the files of the table in this folder. Raises as :func:`find`."""
+        """Return the files of the table in this folder. Raises as :func:`find_files`."""
         files = self._files()
 
-        def heads_of(paths: list[str]) -> list[bytes | None]:
+        def read_heads(paths: list[str]) -> list[bytes | None]:
             return _in_threads(self._head, [files[path] for path in paths])
 
-        paths = table_folders.table_files(self._root, list(files), heads_of, self._warnings)
+        paths = table_folders.table_files(self._root, list(files), read_heads, self._warnings)
         self._refuse_versioned_tables(paths)
         return FoundFiles([files[path] for path in paths], True, self._warnings)
 
@@ -235,7 +240,7 @@ class _StoreSearch(_FileSearch):
         if file.size == 0:
             return b""
         try:
-            store = store_of(file.address, remote.storage_for(file, self._store.storage))
+            store = store_of(file.address, file_status.storage_for(file, self._store.storage))
             return store.head(
                 min(table_folders.MAGIC_BYTES, file.size or table_folders.MAGIC_BYTES)
             )
@@ -246,7 +251,9 @@ class _StoreSearch(_FileSearch):
         path = folder.file.address[len(self._server) :]
         prefix = "" if folder.path else self._pattern.prefix
         is_deep = bool(prefix) or self._pattern.is_recursive(folder.path)
-        is_key = self._server.partition("://")[0] in remote.OBJECT_STORES  # each slash counts
+        is_key = (
+            self._server.partition("://")[0] in storage_store.OBJECT_STORES
+        )  # each slash counts
         start = f"{path if is_key else path.rstrip('/')}/".lstrip("/")
         entries = []
         address = folder.file.address if folder.path else ""
@@ -255,11 +262,11 @@ class _StoreSearch(_FileSearch):
             name = info["name"].lstrip("/")
             below = name.removeprefix(start).rstrip("/")
             if name.startswith(start) and below and (is_folder or not name.endswith("/")):
-                file = remote.listed_file(f"{folder.file.address}/{below}", info)
+                file = file_status.status_from_listing(f"{folder.file.address}/{below}", info)
                 entries.append(_ListedEntry((*folder.path, *below.split("/")), file, is_folder))
         return entries
 
-    def _names_in(self, folder: str) -> list[str] | None:
+    def _list_names(self, folder: str) -> list[str] | None:
         if folder.startswith(f"{self._root}/"):
             path = tuple(folder[len(self._root) + 1 :].split("/"))
             is_parent_listed = len(path) > 1 and self._pattern.enters(path[:-1])
@@ -270,7 +277,7 @@ class _StoreSearch(_FileSearch):
                 return None
             listing = self._store.listing(folder.removeprefix(self._server))
         except InputError as error:
-            if remote.is_temporary(error):
+            if store_errors.is_transient_error(error):
                 raise
             return None
         return [info["name"].rstrip("/").rpartition("/")[2] for info in listing] or None
@@ -284,30 +291,30 @@ class _WebSearch(_FileSearch):
 
     def __init__(self, store: WebStore) -> None:
         location, mark, query = store.address.partition("?")
-        root, parts = _split(location, "*[", location.find("/", len("https://")))
+        root, parts = _split_at_wildcard(location, "*[", location.find("/", len("https://")))
         super().__init__(store, root, PathPattern([unquote(part) for part in parts]))
         self._web = store
         self._query = mark + query
 
     def _files(self) -> dict[str, StoredFile]:
         links = super()._files()
-        found = dict(zip(links, _in_threads(self._look, list(links.values())), strict=True))
-        listed = {self._key(file.address) for file in found.values() if not file.redirect}
+        files = dict(zip(links, _in_threads(self._stat, list(links.values())), strict=True))
+        listed = {self._key(file.address) for file in files.values() if not file.redirect}
         return {
             path: file
-            for path, file in found.items()
+            for path, file in files.items()
             if not (file.redirect and (self._is_folder(file) or self._key(file.redirect) in listed))
         }
 
     def _key(self, address: str) -> tuple[_Names | None, str]:
         return path_below(self._root, address), address.partition("?")[2]
 
-    def _look(self, link: StoredFile) -> StoredFile:
+    def _stat(self, link: StoredFile) -> StoredFile:
         if link.error is not None:
             return link
         try:
-            if found := store_of(link.address, self._store.storage).look():
-                return found
+            if file := store_of(link.address, self._store.storage).stat():
+                return file
             raise InputMissingError(f"no file {redact_address(link.address)!r}")
         except InputError as error:
             return link._replace(error=error)
@@ -320,7 +327,7 @@ class _WebSearch(_FileSearch):
 
     def _list(self, folder: _ListedEntry) -> list[_ListedEntry]:
         if len(folder.path) > DEPTH_MAX:
-            raise remote.temporary(
+            raise store_errors.transient_error(
                 f"the folders of {redact_address(self._root)!r} are more than {DEPTH_MAX} deep, so "
                 "their links probably form a circle; pass a pattern without **"
             )
@@ -338,12 +345,12 @@ class _WebSearch(_FileSearch):
                 is_folder = link.partition("?")[0].endswith("/")
                 by_path.setdefault(((*folder.path, *path), is_folder), []).append(link)
         entries = [
-            _ListedEntry(path, self._chosen(same, is_folder=is_folder), is_folder)
+            _ListedEntry(path, self._choose_link(same, is_folder=is_folder), is_folder)
             for (path, is_folder), same in by_path.items()
         ]
         if any(entry.is_folder for entry in entries):
             return entries
-        return _in_threads(self._with_kind, entries)  # some servers write no slash after folders
+        return _in_threads(self._classify, entries)  # some servers write no slash after folders
 
     def _links(self, address: str) -> tuple[str, list[str]]:
         """Return the address of a listing after redirects, and the links on all of its pages."""
@@ -362,15 +369,17 @@ class _WebSearch(_FileSearch):
             seen.add(page)
             self._check_time()
             try:
-                _, more = self._web.page(self._authorised(page))
+                _, more = self._web.page(self._authorise(page))
             except InputError as error:
-                raise remote.temporary(f"a page of the list of files is missing: {error}") from None
+                raise store_errors.transient_error(
+                    f"a page of the list of files is missing: {error}"
+                ) from None
             is_new = any(link not in links and path_below(moved_to, link) for link in more.entries)
             links |= dict.fromkeys(more.entries)
             waiting += [(page, 0 if is_new else empty_pages + 1) for page in more.pages]
         return moved_to, [link for link in links if link not in seen or link.endswith("/")]
 
-    def _authorised(self, link: str) -> str:
+    def _authorise(self, link: str) -> str:
         """Add the pattern's credentials and query to a link on the same server."""
         link = with_credentials(link, self._root)
         is_here = link.startswith("/".join(self._root.split("/")[:3]) + "/")
@@ -378,11 +387,11 @@ class _WebSearch(_FileSearch):
             return link
         return f"{link}{'&' if '?' in link else '?'}{self._query[1:]}"
 
-    def _chosen(self, links: list[str], *, is_folder: bool) -> StoredFile:
+    def _choose_link(self, links: list[str], *, is_folder: bool) -> StoredFile:
         """Choose one of the links to a name, if possible one without a query."""
         link = min(links, key=lambda link: "?" in link)
-        file = StoredFile(self._authorised(link), None, 0)
-        if is_folder or "?" not in link or len({one.partition("?")[2] for one in links}) == 1:
+        file = StoredFile(self._authorise(link), None, 0)
+        if is_folder or "?" not in link or len({other.partition("?")[2] for other in links}) == 1:
             return file
         error = InputUnreadableError(
             f"the page has several links to {redact_address(link)!r} that differ in their query, "
@@ -390,11 +399,11 @@ class _WebSearch(_FileSearch):
         )
         return file._replace(error=error)
 
-    def _with_kind(self, entry: _ListedEntry) -> _ListedEntry:
+    def _classify(self, entry: _ListedEntry) -> _ListedEntry:
         if not self._pattern.enters(entry.path):
             return entry
-        file = self._look(entry.file)
-        if file.error is not None and remote.is_temporary(file.error):
+        file = self._stat(entry.file)
+        if file.error is not None and store_errors.is_transient_error(file.error):
             raise file.error
         return entry._replace(is_folder=self._is_folder(file))
 
@@ -414,12 +423,12 @@ class _WebSearch(_FileSearch):
     def _read(self, address: str) -> bytes:
         return super()._read(address + self._query)
 
-    def _names_in(self, folder: str) -> list[str] | None:
-        links = self._web.links_if_any(f"{folder}/{self._query}")
+    def _list_names(self, folder: str) -> list[str] | None:
+        links = self._web.try_links(f"{folder}/{self._query}")
         return [path[0] for link in links if (path := path_below(folder, link))] or None
 
 
-def _split(pattern: str, wildcards: str, start: int) -> tuple[str, list[str]]:
+def _split_at_wildcard(pattern: str, wildcards: str, start: int) -> tuple[str, list[str]]:
     """Return the folder before the first wildcard from ``start`` on, and the parts after it."""
     places = (pattern.find(sign, start) for sign in wildcards)
     end = pattern.rindex("/", 0, min((at for at in places if at >= 0), default=len(pattern)))

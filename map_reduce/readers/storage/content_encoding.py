@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.readers.storage.compression import Stream, unpacked
+from map_reduce.readers.storage.compression import unpack
+from map_reduce.readers.storage.streams import Stream
 
 PIECE_BYTES = 1 << 18
 """How much is read or decoded at a time."""
@@ -20,7 +21,7 @@ _MAGIC = {"gzip": b"\x1f\x8b", "zstd": b"\x28\xb5\x2f\xfd"}
 _ENDINGS = {"gzip": (".gz", ".tgz"), "zstd": (".zst",), "br": (".br",), "compress": (".Z",)}
 
 
-def encodings_of(header: str | None) -> tuple[str, ...]:
+def parse_encodings(header: str | None) -> tuple[str, ...]:
     """Return the compressions in a header, in the order in which they were applied.
 
     Other words, such as ``identity`` and ``aws-chunked``, do not change the bytes.
@@ -42,26 +43,26 @@ def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> b
     return bool(encodings)
 
 
-def decoded(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
+def decode_content(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
     """Yield the decoded bytes in pieces. Raises InputUnreadableError if that is not possible."""
     pieces: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
     for encoding in reversed(encodings):
-        pieces = _decoded(pieces, encoding, name)
+        pieces = _decode_once(pieces, encoding, name)
     return pieces
 
 
-def _decoded(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[bytes]:
+def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[bytes]:
     first = next(pieces, b"")
     pieces = chain([first], pieces)
     if not first or not first.startswith(_MAGIC.get(encoding, b"")):
         yield from pieces  # the store's library has decoded it, or the header is wrong
     elif encoding in _MAGIC:
-        for _, stream in unpacked(_PieceStream(pieces), encoding, name):
+        for _, stream in unpack(_PieceStream(pieces), encoding, name):
             while piece := stream.read(PIECE_BYTES):
                 yield piece
     elif encoding == "deflate":
         has_header = first[0] & 0x0F == zlib.DEFLATED and int.from_bytes(first[:2], "big") % 31 == 0
-        yield from _inflated(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
+        yield from _inflate(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
     else:
         raise InputUnreadableError(
             f"{name!r} is sent with Content-Encoding: {encoding}, which cannot be decoded; "
@@ -69,7 +70,7 @@ def _decoded(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[byte
         )
 
 
-def _inflated(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[bytes]:
+def _inflate(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[bytes]:
     inflater = zlib.decompressobj(window_bits)
     problem = "it is incomplete"
     try:
@@ -93,11 +94,11 @@ class _PieceStream:
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = pieces
-        self._held = b""
+        self._buffer = b""
 
     def read(self, size: int = -1, /) -> bytes:
-        while (size < 0 or len(self._held) < size) and (piece := next(self._pieces, b"")):
-            self._held += piece
-        end = len(self._held) if size < 0 else size
-        data, self._held = self._held[:end], self._held[end:]
+        while (size < 0 or len(self._buffer) < size) and (piece := next(self._pieces, b"")):
+            self._buffer += piece
+        end = len(self._buffer) if size < 0 else size
+        data, self._buffer = self._buffer[:end], self._buffer[end:]
         return data

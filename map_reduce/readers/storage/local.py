@@ -1,4 +1,4 @@
-"""Opens the file of a split, and checks that it has not changed since it was cut."""
+"""Opens a local file, and checks that it has not changed since it was cut into splits."""
 
 from __future__ import annotations
 
@@ -8,19 +8,16 @@ import re
 import stat
 import zlib
 
-from map_reduce.errors import (
-    InputChangedError,
-    InputError,
-    InputMissingError,
-    InputUnreadableError,
-)
+from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.work import FileText
 from map_reduce.util.redaction import redact_argument
 
-ENDING_BYTES = 256
+TAIL_BYTES = 256
+"""How many bytes at the end of a file go into its checksum."""
 
+_ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
-# ---------------------------------------------------------------------- the file itself
+_ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
 
 
 class OpenFile(io.FileIO):
@@ -43,23 +40,19 @@ class OpenFile(io.FileIO):
         if now.st_size == split.file_size and now.st_mtime_ns == split.file_mtime_ns:
             return
         if now.st_size == split.file_size:
-            what = "its content was changed"
+            reason = "its content was changed"
         elif now.st_size < split.file_size or not split.ending:
-            what = f"it had {split.file_size} bytes and has {now.st_size}"
+            reason = f"it had {split.file_size} bytes and has {now.st_size}"
         elif ending_of(last_bytes(self, split.file_size), now) != split.ending:
-            what = "it was rewritten or replaced by another file"
+            reason = "it was rewritten or replaced by another file"
         else:
             return
-        raise changed(split.path, what)
+        raise changed_error(split.path, reason)
 
 
 def is_address(path: str) -> bool:
     """Whether this is an address with ``scheme://``, and not a path on this machine."""
     return _ADDRESS.match(path) is not None
-
-
-_ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
-_ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
 
 
 def broken_address(path: str) -> str:
@@ -76,7 +69,8 @@ def open_file(path: str) -> OpenFile:
     """Open a regular file for reading. Other files are refused, since opening them could block.
 
     Raises:
-        InputMissingError, InputUnreadableError: see their names.
+        InputMissingError: there is no such file.
+        InputUnreadableError: it is no regular file, or cannot be opened.
     """
     try:
         if not stat.S_ISREG(os.stat(path).st_mode):
@@ -91,23 +85,23 @@ def open_file(path: str) -> OpenFile:
 
 
 def unreadable(path: str, error: OSError) -> InputError:
-    """The error for an ``OSError`` while reading ``path``."""
+    """Return the error for an ``OSError`` while reading ``path``."""
     return InputUnreadableError(f"cannot read {path!r}: {error.strerror or error}")
 
 
-def changed(path: str, what: str) -> InputChangedError:
-    """The error for a file that has changed."""
+def changed_error(path: str, reason: str) -> InputChangedError:
+    """Return the error for a file that has changed."""
     return InputChangedError(
-        f"{path} has changed since the job was submitted: {what}; submit the job again"
+        f"{path} has changed since the job was submitted: {reason}; submit the job again"
     )
 
 
 def last_bytes(file: OpenFile, size: int) -> bytes:
-    """The last bytes of a file that had this size and may have grown. Raises OSError."""
-    start = max(0, size - ENDING_BYTES)
+    """Read the last bytes of a file that had this size and may have grown. Raises OSError."""
+    start = max(0, size - TAIL_BYTES)
     return file.read_at(start, size - start)
 
 
 def ending_of(last: bytes, status: os.stat_result) -> int:
-    """A checksum by which a file is recognised after it has grown."""
+    """Return a checksum by which a file is recognised after it has grown."""
     return zlib.crc32(b"%d " % status.st_ino + last)

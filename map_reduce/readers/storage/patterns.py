@@ -44,9 +44,9 @@ class PathPattern:
 
     def _positions(self, path: Sequence[str]) -> set[int]:
         """Return the numbers of parts that this path can have used up."""
-        positions = self._skipping({0})
+        positions = self._skip_globstars({0})
         for name in path:
-            positions = self._skipping(
+            positions = self._skip_globstars(
                 {
                     at if part == "**" else at + 1
                     for at, part in enumerate(self._parts)
@@ -57,7 +57,7 @@ class PathPattern:
             )
         return positions
 
-    def _skipping(self, positions: set[int]) -> set[int]:
+    def _skip_globstars(self, positions: set[int]) -> set[int]:
         """Add the positions after ``**``, which also matches no folder at all."""
         for at, part in enumerate(self._parts):
             if part == "**" and at in positions:

@@ -1,4 +1,4 @@
-"""Corrections to the file system of s3fs."""
+"""Corrects the file system of s3fs."""
 
 from __future__ import annotations
 

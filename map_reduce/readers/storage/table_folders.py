@@ -25,7 +25,7 @@ MAGIC_BYTES = max(map(len, MAGIC))
 SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
 """Files that describe the other files of a table. The first two look like Parquet files."""
 
-_COPY = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
+_BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
 _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
 _HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
 _ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
@@ -36,7 +36,7 @@ NAMES_SHOWN = 3
 def table_files(
     folder: str,
     paths: Sequence[str],
-    heads_of: Callable[[list[str]], Iterable[bytes | None]],
+    read_heads: Callable[[list[str]], Iterable[bytes | None]],
     warnings: list[str],
 ) -> list[str]:
     """Return the files with a table's rows, among all files in its folder.
@@ -45,8 +45,8 @@ def table_files(
     ending ``.parquet`` are recognised by their first bytes.
 
     Args:
-        heads_of: returns the first bytes of each file, or None if it cannot be read. Such a file is
-            kept, so that the job reports its error.
+        read_heads: returns the first bytes of each file, or None if it cannot be read. Such a file
+            is kept, so that the job reports its error.
         warnings: gets a warning if other files are left out.
 
     Raises:
@@ -59,15 +59,15 @@ def table_files(
         if not any(name.startswith("_") and "=" not in name for name in path[start:].split("/"))
     ]
     others = [path for path in visible if not path.endswith(".parquet")]
-    heads = dict(zip(others, heads_of(others), strict=True))
+    heads = dict(zip(others, read_heads(others), strict=True))
     left_out = {
         path
         for path, head in heads.items()
-        if _COPY.search(path) or not (head is None or head.startswith(MAGIC))
+        if _BACKUP_SUFFIX.search(path) or not (head is None or head.startswith(MAGIC))
     }
-    found = [path for path in visible if path not in left_out]
+    data_files = [path for path in visible if path not in left_out]
     name = redact_argument(folder)
-    if not found:
+    if not data_files:
         raise InputMissingError(
             f"there is no .parquet file in {name!r}, and no other Parquet or Arrow file"
         )
@@ -79,11 +79,11 @@ def table_files(
             f"Parquet nor Arrow: {names}{f' and {more:,} more' if more > 0 else ''}. To choose the "
             "files yourself, pass a pattern"
         )
-    return found
+    return data_files
 
 
 def refuse_versioned_tables(
-    paths: Sequence[str], names_in: table_logs.ListFolders, read: table_logs.ReadFiles
+    paths: Sequence[str], list_folders: table_logs.ListFolders, read: table_logs.ReadFiles
 ) -> None:
     """Check that no file can have old rows of a Delta, Hudi or Iceberg table.
 
@@ -94,13 +94,13 @@ def refuse_versioned_tables(
         InputUnreadableError: a file can have such rows.
     """
     folders = {path.rpartition("/")[0] for path in paths}
-    parents = {parent for folder in folders for parent in _up_from(folder)}
+    parents = {parent for folder in folders for parent in _ancestors(folder)}
     logs = [
         f"{parent}/{log}"
         for parent in sorted(parents)
         for log in ("metadata", "_delta_log", ".hoodie")
     ]
-    for path, names in zip(logs, names_in(logs), strict=True):
+    for path, names in zip(logs, list_folders(logs), strict=True):
         if names is None:
             continue
         root, _, log = path.rpartition("/")
@@ -109,17 +109,17 @@ def refuse_versioned_tables(
             versions = [*filter(_ICEBERG_LOG.fullmatch, names)]
             is_numbered = any(re.match(r"v?\d", name) for name in versions)
             if is_numbered or (versions and f"{root}/data" in parents):
-                raise _refusal(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
+                raise _versioned_error(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
             continue
         files = [file for file in paths if file.startswith(f"{root}/")]
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
             if is_table and not table_logs.are_current_in_delta(root, files, names, read):
-                raise _delta_refusal(table)
+                raise _delta_error(table)
         else:
             is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
-            if is_table and not table_logs.are_current_in_hudi(root, files, names, names_in):
-                raise _hudi_refusal(table)
+            if is_table and not table_logs.are_current_in_hudi(root, files, names, list_folders):
+                raise _hudi_error(table)
 
 
 def refuse_mixed_versions(paths: Iterable[str]) -> None:
@@ -133,14 +133,14 @@ def refuse_mixed_versions(paths: Iterable[str]) -> None:
     if len(files) < 2:
         return
     folders = {os.path.dirname(file) for file in files}
-    for root in sorted({parent for folder in folders for parent in _up_from(folder)}):
+    for root in sorted({parent for folder in folders for parent in _ancestors(folder)}):
         if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
-            raise _delta_refusal(repr(root))
+            raise _delta_error(repr(root))
         if os.path.isdir(f"{root}/.hoodie"):
             inside = (file for file in files if file.startswith(f"{root}/"))
-            groups = [found[1] for found in map(table_logs.HUDI_FILE.fullmatch, inside) if found]
+            groups = [match[1] for match in map(table_logs.HUDI_FILE.fullmatch, inside) if match]
             if len(set(groups)) < len(groups):
-                raise _hudi_refusal(repr(root))
+                raise _hudi_error(repr(root))
 
 
 def _are_one_delta_version(root: str, files: set[str]) -> bool:
@@ -179,22 +179,24 @@ def _changes(commit: Path, root: str, files: set[str]) -> dict[str, bool]:
     return {file: is_added for file, is_added in changes.items() if file in files}
 
 
-def _up_from(folder: str) -> Iterator[str]:
+def _ancestors(folder: str) -> Iterator[str]:
     """Yield a folder and its parents, up to the root or the host."""
     yield folder
     while "/" in folder and not (folder := folder.rpartition("/")[0]).endswith(":/"):
         yield folder
 
 
-def _delta_refusal(table: str) -> InputUnreadableError:
-    return _refusal(table, "a Delta", "deltalake", f"Parquet(*DeltaTable({table}).file_uris())")
+def _delta_error(table: str) -> InputUnreadableError:
+    return _versioned_error(
+        table, "a Delta", "deltalake", f"Parquet(*DeltaTable({table}).file_uris())"
+    )
 
 
-def _hudi_refusal(table: str) -> InputUnreadableError:
-    return _refusal(table, "a Hudi", "hudi", "the rows of the table's latest snapshot")
+def _hudi_error(table: str) -> InputUnreadableError:
+    return _versioned_error(table, "a Hudi", "hudi", "the rows of the table's latest snapshot")
 
 
-def _refusal(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
+def _versioned_error(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
     return InputUnreadableError(
         f"{table} is {kind} table, so its files have deleted rows, too. Install {package}, and "
         f"pass {rows}"

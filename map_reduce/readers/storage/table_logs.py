@@ -35,8 +35,8 @@ def are_current_in_delta(
     """
     if "_commits" in log or "_staged_commits" in log:  # a catalog can have later commits
         return False
-    commits = {int(found[1]): found[0] for found in map(_DELTA_COMMIT.fullmatch, log) if found}
-    parts = [(int(found[1]), found[0]) for found in map(_DELTA_CHECKPOINT.fullmatch, log) if found]
+    commits = {int(match[1]): match[0] for match in map(_DELTA_COMMIT.fullmatch, log) if match}
+    parts = [(int(match[1]), match[0]) for match in map(_DELTA_CHECKPOINT.fullmatch, log) if match]
     start = max((version for version, _ in parts), default=-1)
     later = sorted(version for version in commits if version > start)
     if later and later[-1] - later[0] >= len(later):  # a commit is missing
@@ -77,7 +77,7 @@ def _delta_changes(name: str, data: bytes) -> Iterator[tuple[bool, dict[str, Any
 
 
 def are_current_in_hudi(
-    root: str, files: Sequence[str], log: Sequence[str], names_in: ListFolders
+    root: str, files: Sequence[str], log: Sequence[str], list_folders: ListFolders
 ) -> bool:
     """Whether each file is committed, is the only version of its group, and has no log files.
 
@@ -86,24 +86,24 @@ def are_current_in_hudi(
     """
     timeline: Sequence[str] | None = log
     if "timeline" in log:
-        (timeline,) = names_in([f"{root}/.hoodie/timeline"])
+        (timeline,) = list_folders([f"{root}/.hoodie/timeline"])
     if timeline is None:
         return False
-    steps = [(found[1], found[2]) for found in map(_HUDI_STEP.fullmatch, timeline) if found]
+    steps = [(match[1], match[2]) for match in map(_HUDI_STEP.fullmatch, timeline) if match]
     if any(action == "replacecommit" for _, action in steps):  # whole groups were replaced
         return False
     finished = {time for time, action in steps if not action.endswith(("requested", "inflight"))}
     unfinished = {time for time, _ in steps} - finished
     groups = set()
-    for found in map(HUDI_FILE.fullmatch, files):
-        if found is None or found[2] in unfinished:
+    for match in map(HUDI_FILE.fullmatch, files):
+        if match is None or match[2] in unfinished:
             return False
-        groups.add(found[1])
+        groups.add(match[1])
     folders = sorted({file.rpartition("/")[0] for file in files})
     versions = 0
-    for folder, names in zip(folders, names_in(folders), strict=True):
+    for folder, names in zip(folders, list_folders(folders), strict=True):
         if names is None or any(re.match(r"\..+\.log\.\d", name) for name in names):
             return False
         siblings = (HUDI_FILE.fullmatch(f"{folder}/{name}") for name in set(names))
-        versions += sum(found[1] in groups for found in siblings if found)
+        versions += sum(match[1] in groups for match in siblings if match)
     return versions == len(groups)

@@ -56,10 +56,10 @@ class _LinkParser(HTMLParser):
         if self._text is not None:
             self._text.append(data)
         else:
-            self.links += [_Link(found, False, []) for found in _ADDRESS_IN_TEXT.findall(data)]
+            self.links += [_Link(address, False, []) for address in _ADDRESS_IN_TEXT.findall(data)]
 
 
-def links_of(page: str, address: str) -> PageLinks:
+def parse_links(page: str, address: str) -> PageLinks:
     """Return the links in the HTML of a page at this address."""
     parser = _LinkParser()
     parser.feed(page)

@@ -12,13 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_text_as_it_is import blocks, records_of, shrink
+from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.kinds import read_input
-from map_reduce.readers import csv_rows
-from map_reduce.readers import lines as rows
+from map_reduce.readers import csv_rows, line_endings
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile
 
@@ -47,8 +46,8 @@ def check_cuts(
         assert read(files, **how) == expected, data
         with pytest.MonkeyPatch.context() as patch:
             shrink(patch, draw.randint(4, 60), draw.randint(1, 50))
-            patch.setattr(rows, "BACKWARDS_BYTES_MIN", draw.choice([4, 16, 64]))
-            patch.setattr(csv_rows, "LINES_AT_ONCE", draw.randint(1, 9))
+            patch.setattr(line_endings, "BACKWARDS_BYTES_MIN", draw.choice([4, 16, 64]))
+            patch.setattr(csv_rows, "BATCH_LINES", draw.randint(1, 9))
             assert read(files, **how) == expected, data
             assert read_splits(blocks(read_input(files), path.parent), **how) == expected, data
 

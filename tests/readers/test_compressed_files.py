@@ -16,7 +16,7 @@ from pathlib import Path
 
 import lz4.frame
 import pytest
-from test_text_as_it_is import records
+from reader_helpers import line_records
 
 from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
@@ -62,14 +62,16 @@ def tarred(members: dict[str, bytes]) -> bytes:
 
 @pytest.mark.parametrize("packing", PACKERS)
 @pytest.mark.parametrize("name", ["access.log", "a.gz", "a"])
-def test_names_say_nothing(tmp_path: Path, packing: str, name: str) -> None:
+def test_compression_is_detected_whatever_the_file_name(
+    tmp_path: Path, packing: str, name: str
+) -> None:
     path = tmp_path / name
     path.write_bytes(PACKERS[packing]("one\r\ntwo\n".encode("utf-16")))
-    assert records(path) == [(0, "one"), (1, "two")]
+    assert line_records(path) == [(0, "one"), (1, "two")]
     path.write_bytes(b"plain\n")
-    assert records(path) == [(0, "plain")]
+    assert line_records(path) == [(0, "plain")]
     path.write_bytes(PACKERS[packing](b""))
-    assert records(path) == []
+    assert line_records(path) == []
 
 
 @pytest.mark.parametrize("text", [b"BZh", b"BZhang, 1\n", b"PK\n", b"]\n", b"\x1f\n", b"Rar\n"])
@@ -83,10 +85,10 @@ def test_damage_is_named(tmp_path: Path, packing: str, damage: str) -> None:
     packed = PACKERS[packing](os.urandom(3000).hex().encode())
     path = tmp_path / "a.log"
     path.write_bytes(packed[:-100] if damage == "cut" else packed[:200] + bytes(200) + packed[400:])
-    given = read_input(path)
+    file_input = read_input(path)
     with pytest.raises(InputUnreadableError, match=r"/a\.log' is a damaged \w+ file"):
-        list(file_blocks(given, 2))
-    [split] = file_plan(given, 2).splits
+        list(file_blocks(file_input, 2))
+    [split] = file_plan(file_input, 2).splits
     with pytest.raises(InputUnreadableError, match=r"/a\.log' is a damaged \w+ file"):
         list(batches_of(split, None, keep_bad=False))
 
@@ -115,7 +117,7 @@ def test_members_of_archives(tmp_path: Path, pack: Callable[[dict[str, bytes]], 
         "feb.log.gz": gzip.compress("\ufeffthree\n".encode()),
     }
     path.write_bytes(pack(members))
-    assert records(path) == [(0, "one"), (1, "two"), (0, "three")]
+    assert line_records(path) == [(0, "one"), (1, "two"), (0, "three")]
     [split] = file_plan(read_input(path), 2).splits
     found = [(batch, name_of(split, batch, 0)) for batch in batches_of(split, None)]
     assert [name for _, name in found] == [
@@ -139,7 +141,7 @@ def test_a_member_of_a_zip_that_cannot_be_unpacked_is_one_unreadable_file(
     path = tmp_path / "logs.zip"
     path.write_bytes(data)
     with pytest.raises(InputUnreadableError, match=rf"/logs\.zip/b' .*{says}.*7z x"):
-        records(path)
+        line_records(path)
     [found] = values_of(path)
     assert [value for _, value in found if type(value) is str] == ["one", "three"]
     [unread] = [value for _, value in found if type(value) is Unread]
@@ -152,10 +154,10 @@ def test_a_tar_archive_without_an_end_is_read_with_a_warning(
     path = tmp_path / "logs.tar"
     data = tarred({"a": b"one\n", "b": b"two\n"})
     path.write_bytes(data)
-    assert records(path) == [(0, "one"), (0, "two")]
+    assert line_records(path) == [(0, "one"), (0, "two")]
     assert not caplog.messages
     path.write_bytes(data[: data.index(b"b\0")])
-    assert records(path) == [(0, "one")]
+    assert line_records(path) == [(0, "one")]
     assert "logs.tar has no mark at its end" in caplog.text
 
 
@@ -166,7 +168,7 @@ def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, damage: s
     at = data.index(b"b\0") + 100
     path.write_bytes(data[:at] if damage == "cut" else data[:at] + b"?" + data[at + 1 :])
     with pytest.raises(InputUnreadableError, match="is a damaged tar file"):
-        records(path)
+        line_records(path)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +190,7 @@ def test_a_file_without_lines_is_refused_with_its_format(
     path = tmp_path / "a"
     path.write_bytes(data)
     with pytest.raises(InputUnreadableError) as caught:
-        records(path)
+        line_records(path)
     assert says in str(caught.value)
     assert "latin-1" not in str(caught.value)
 
@@ -200,9 +202,9 @@ def test_a_file_compressed_too_many_times_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(data)
     with pytest.raises(InputUnreadableError, match="compressed or archived more than 8 times"):
-        records(path)
+        line_records(path)
     path.write_bytes(gzip.decompress(data))
-    assert records(path) == [(0, "text")]
+    assert line_records(path) == [(0, "text")]
 
 
 def test_an_unreadable_rest_is_one_record_if_bad_records_are_kept(tmp_path: Path) -> None:
@@ -297,12 +299,12 @@ def test_damage_is_found_where_pythons_own_module_finds_it(
     monkeypatch.setitem(sys.modules, "isal", None)
     [slowly] = values_of(path, 1)
     assert found == slowly
-    some = len(LINES) // 4
-    assert found[:some] == list(enumerate(LINES))[:some]
+    quarter = len(LINES) // 4
+    assert found[:quarter] == list(enumerate(LINES))[:quarter]
     assert type(found[-1][1]) is Unread
 
 
-def test_older_jobs_named_the_packing(tmp_path: Path) -> None:
+def test_a_split_of_an_older_job_that_names_its_compression_is_read(tmp_path: Path) -> None:
     path = tmp_path / "a.gz"
     path.write_bytes(gzip.compress(b"one\n"))
     [split] = file_plan(read_input(path), 2).splits

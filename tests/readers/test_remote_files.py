@@ -42,7 +42,7 @@ from map_reduce.errors import (
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
-from map_reduce.readers.storage import remote
+from map_reduce.readers.storage import connections, range_reader, time_limits
 from map_reduce.util.redaction import redact_address
 
 pytestmark = pytest.mark.long
@@ -93,13 +93,13 @@ def nobody() -> Iterator[str]:
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
     monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
-    monkeypatch.setattr(remote, "RANGE_BYTES_MIN", 100)
-    monkeypatch.setattr(remote, "RANGE_BYTES_MAX", 1500)
+    monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
+    monkeypatch.setattr(range_reader, "RANGE_BYTES_MAX", 1500)
 
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
 
 
 def splits_of(data: Any, **how: Any) -> tuple[Split, ...]:
@@ -262,17 +262,19 @@ def test_many_small_files_share_splits_and_few_questions(web: WebServer) -> None
     assert max(web.asked[name] for name in web.files) == 2
 
 
-def test_small_files_are_asked_for_ahead(web: WebServer) -> None:
-    for number in range(remote.AHEAD):
+def test_small_files_are_prefetched(web: WebServer) -> None:
+    for number in range(range_reader.PREFETCH_FILES):
         web.files[f"{number}.txt"] = b"%d" % number
     [split] = [FileTexts.of([*file_plan(read_input(web.address("*.txt")), 1).texts()])]
-    web.together = threading.Barrier(remote.AHEAD)
-    assert [int(line) for _, line in records_of((split,))] == list(range(remote.AHEAD))
+    web.together = threading.Barrier(range_reader.PREFETCH_FILES)
+    assert [int(line) for _, line in records_of((split,))] == list(
+        range(range_reader.PREFETCH_FILES)
+    )
     web.together = threading.Barrier(1)
     batches = batches_of(split, None)
     next(batches)
     del batches
-    assert not remote._begun
+    assert not range_reader._prefetched
 
 
 def test_a_bucket_and_a_folder_are_no_files(s3: S3Server) -> None:
@@ -297,7 +299,7 @@ def test_files_of_this_machine(tmp_path: Path) -> None:
         read_input("file://a.txt")
 
 
-def test_memory_is_explained() -> None:
+def test_a_memory_address_is_refused_with_advice() -> None:
     with pytest.raises(InputUnreadableError, match="which workers cannot read; pass its content"):
         read_input("memory://a.txt")
 
@@ -331,8 +333,8 @@ def test_ranges_grow_as_long_as_they_come_quickly(
     slow_s: float,
     questions: int,
 ) -> None:
-    monkeypatch.setattr(remote, "QUICK_S", quick_s)
-    monkeypatch.setattr(remote, "SLOW_S", slow_s)
+    monkeypatch.setattr(range_reader, "QUICK_S", quick_s)
+    monkeypatch.setattr(range_reader, "SLOW_S", slow_s)
     web.files["a.txt"] = b"x" * 1050
     splits = splits_of(web.address("a.txt"))
     web.asked.clear()
@@ -368,7 +370,7 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
 def test_a_failed_request_to_a_web_server_is_repeated(
     web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
+    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
     web.gives_ranges = gives_ranges
     web.files["a.txt"] = TEXT
     files = read_input(web.address("a.txt"))
@@ -386,7 +388,7 @@ def test_a_failed_request_to_a_web_server_is_repeated(
 
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize(
-    ("how", "said"),
+    ("how", "message"),
     [
         ("503", "503"),
         ("elsewhere", "instead of"),
@@ -396,13 +398,15 @@ def test_a_failed_request_to_a_web_server_is_repeated(
     ],
 )
 def test_repeated_failures_raise_an_error_that_names_the_address(
-    web: WebServer, how: str, said: str, monkeypatch: pytest.MonkeyPatch
+    web: WebServer, how: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "ANSWER_S_MAX", 0.2)
+    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.2)
     web.files["a.txt"] = TEXT
     splits = splits_of(web.address("a.txt"))
     web.failing["a.txt"] = 1000, how
-    where = f"cannot read '{web.address('a.txt')}', after several tries: .*{said}.*Check the server"
+    where = (
+        f"cannot read '{web.address('a.txt')}', after several tries: .*{message}.*Check the server"
+    )
     with pytest.raises(InputUnreadableError, match=where) as caught:
         records_of(splits)
     assert isinstance(caught.value.__cause__, OSError), "another node may try"
@@ -429,7 +433,7 @@ def test_missing_files_may_be_left_out(web: WebServer) -> None:
 
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize("new", [TEXT[:-2] + b"!\n", TEXT[:900], TEXT + b"more\n", None])
-def test_a_file_is_what_it_was_at_submission(
+def test_a_file_that_changed_after_submission_is_an_error(
     web: WebServer, s3: S3Server, new: bytes | None
 ) -> None:
     web.files["a.txt"] = TEXT
@@ -463,16 +467,16 @@ def test_a_change_while_a_part_is_read(s3: S3Server) -> None:
 # ---------------------------------------------------------------------- credentials
 
 
-def test_credentials_are_not_told(web: WebServer, s3: S3Server) -> None:
+def test_credentials_do_not_appear_in_messages(web: WebServer, s3: S3Server) -> None:
     web.files["a.txt"] = b"x"
     web.wanted_headers = {"Authorization": f"Bearer {SECRET}"}
     headers = {"headers": {"Authorization": f"Bearer {SECRET}"}}
     signed = f"http://ann:{SECRET}@{web.host}/a.txt?X-Amz-Signature={SECRET}"
-    given = [
+    sources = [
         Files(web.address("a.txt"), storage_options=headers),
         Files(s3.put("a.txt", b"x"), storage_options=s3.options),
     ]
-    for files in given:
+    for files in sources:
         splits = splits_of(files)
         assert records_of(splits) == [(0, "x")]
         assert SECRET not in repr(splits) + repr(files)
@@ -528,7 +532,7 @@ def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("address", "told"),
+    ("address", "expected"),
     [
         ("https://ann:word@host/a?key=1#top", "https://host/a?…"),  # pragma: allowlist secret
         ("https://token@host?key=1", "https://host?…"),
@@ -536,8 +540,8 @@ def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.Monkey
         ("abfs://container@account.host/a", "abfs://container@account.host/a"),
     ],
 )
-def test_addresses_are_shown_without_passwords_and_queries(address: str, told: str) -> None:
-    assert redact_address(address) == told
+def test_addresses_are_shown_without_passwords_and_queries(address: str, expected: str) -> None:
+    assert redact_address(address) == expected
 
 
 def test_options_that_cannot_be_sent() -> None:
@@ -569,7 +573,7 @@ def test_an_extra_that_is_missing(
     address: str, without: str, advice: str, nobody: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = address.format(nobody=nobody)
-    remote.disconnect()
+    connections.disconnect()
     hide(monkeypatch, without)
     with pytest.raises(InputUnreadableError, match=f"to use '{address}', run {advice}"):
         read_input(address)
@@ -596,7 +600,7 @@ def test_an_unknown_scheme() -> None:
 # ---------------------------------------------------------------------- the guard itself
 
 
-def test_the_guard_lets_nobody_out() -> None:
+def test_the_test_setup_blocks_connections_beyond_loopback() -> None:
     from loopback_only import is_here
 
     assert all(map(is_here, ["127.0.0.1", "::1", "localhost", None, b"127.0.0.1"]))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_rows import records
+from reader_helpers import records
 
 from map_reduce.errors import InputError
 from map_reduce.job import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles

@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import codecs
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from reader_helpers import line_records, records_of, shrink
 
-from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs import file_splits as text_module
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError
-from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
-from map_reduce.messages import BlockRef, BlockText, Split, TextFormat
-from map_reduce.readers import split_reader
-from map_reduce.readers.lines import Undecodable, line_ends, look
+from map_reduce.messages import TextFormat
+from map_reduce.readers.encoding_detection import look
+from map_reduce.readers.line_endings import line_ends
+from map_reduce.readers.lines import Undecodable
 
 MARKED = ["utf-8-sig", "utf-16", "utf-32"]
 CUT = [
@@ -42,35 +39,6 @@ NOT_CUT = ["utf-7", "iso2022_jp", "hz"]
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut."""
     shrink(monkeypatch, 10, 7)
-
-
-def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None:
-    for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(text_module, name, split_bytes)
-    patch.setattr(file_splits, "READ_BYTES", read_bytes)
-    patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
-
-
-def records(path: Path, **how: Any) -> list[tuple[int, Any]]:
-    """As nodes read them that see the file, which is what those get that don't."""
-    files = read_input(Files(path, **how))
-    of_files = list(records_of((split, None) for split in file_plan(files, 2).splits))
-    assert list(records_of(blocks(files, path.parent))) == of_files
-    return of_files
-
-
-def records_of(splits: Any, **how: Any) -> Iterator[tuple[int, Any]]:
-    for split, block in splits:
-        for batch in batches_of(split, block, **how):
-            yield from zip(batch.keys, batch.values, strict=True)
-
-
-def blocks(files: Any, folder: Path) -> Iterator[tuple[Split, Path]]:
-    for number, block in enumerate(file_blocks(files, 2)):
-        path = folder / f"block{number}"
-        path.write_bytes(block.data)
-        ref = BlockRef(path.name, len(block.data), b"")
-        yield BlockText(ref, block.path, block.start, block.first_line, block.format), path
 
 
 def numbered(text: str) -> list[tuple[int, str]]:
@@ -98,10 +66,10 @@ def test_lines_are_those_of_the_text(
         shrink(patch, split_bytes, read_bytes)
         path = Path(name, "a")
         path.write_bytes(data)
-        assert records(path, encoding=encoding) == expected
+        assert line_records(path, encoding=encoding) == expected
         if encoding in MARKED:
-            assert records(path) == expected  # the mark says it
-            assert records(path, encoding="cp1252") == expected
+            assert line_records(path) == expected  # the mark says it
+            assert line_records(path, encoding="cp1252") == expected
 
 
 @pytest.mark.parametrize("encoding", CUT)
@@ -114,7 +82,7 @@ def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: st
     else:
         path.write_bytes((f"some words{end}" * 30).encode(encoding))
     assert len(file_plan(read_input(Files(path, encoding=encoding)), 2).splits) > 5
-    assert records(path, encoding=encoding) == [(n, "some words") for n in range(30)]
+    assert line_records(path, encoding=encoding) == [(n, "some words") for n in range(30)]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "cp1252", "cp500", "utf-7"])
@@ -142,17 +110,17 @@ def test_wide_text_without_its_mark(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "a"
     path.write_bytes("name,größe\r\nx,1\r\n".encode(encoding))
     with pytest.raises(InputEncodingError, match=f'Pass encoding="{encoding}"'):
-        records(path)
-    assert records(path, encoding=encoding[:6]) == [(0, "name,größe"), (1, "x,1")]
+        line_records(path)
+    assert line_records(path, encoding=encoding[:6]) == [(0, "name,größe"), (1, "x,1")]
     path.write_bytes("漢字".encode(encoding))
     with pytest.raises(InputEncodingError, match=f'{encoding[:6]}-le" .usual on Windows. or'):
-        records(path, encoding=encoding[:6])
+        line_records(path, encoding=encoding[:6])
 
 
 def test_zeros_in_text_are_letters(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"a\0b\n\0\0\0\0\0\0\0\0\nlog line\n")
-    assert records(path) == [(0, "a\0b"), (1, "\0" * 8), (2, "log line")]
+    assert line_records(path) == [(0, "a\0b"), (1, "\0" * 8), (2, "log line")]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +132,7 @@ def test_zeros_in_text_are_letters(tmp_path: Path) -> None:
         (codecs.BOM_UTF32_LE + b"a\0\0\0", "utf-32-le"),
     ],
 )
-def test_a_mark_says_the_encoding(data: bytes, encoding: str) -> None:
+def test_a_byte_order_mark_sets_the_encoding(data: bytes, encoding: str) -> None:
     for asked in ("utf-8", "latin-1", "utf-16"):
         found, start = look(data, TextFormat(asked), "/f")
         assert found == TextFormat(encoding)
@@ -175,15 +143,15 @@ def test_marks_alone_are_no_text(tmp_path: Path) -> None:
     path = tmp_path / "a"
     for mark in (codecs.BOM_UTF8, codecs.BOM_UTF16_LE):
         path.write_bytes(mark)
-        assert records(path) == []
+        assert line_records(path) == []
         path.write_bytes(mark * 2)  # the second is a letter
-        assert len(records(path)) == 1
+        assert len(line_records(path)) == 1
 
 
 def test_a_carriage_return_beside_line_feeds_is_a_letter(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"10%\r50%\r100%\ndone\n")
-    assert records(path) == [(0, "10%\r50%\r100%"), (1, "done")]
+    assert line_records(path) == [(0, "10%\r50%\r100%"), (1, "done")]
 
 
 def test_no_such_encoding() -> None:
@@ -206,5 +174,5 @@ def test_advice_suits_the_file(tmp_path: Path, data: bytes, says: str) -> None:
     path = tmp_path / "a"
     path.write_bytes(data)
     with pytest.raises(InputEncodingError) as caught:
-        records(path)
+        line_records(path)
     assert says in str(caught.value)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from test_text_as_it_is import blocks, records_of, shrink
+from reader_helpers import records, shrink
 
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
@@ -26,14 +26,6 @@ from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.lines import Undecodable
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
-
-
-def records(files: Files, folder: Path) -> list[tuple[int, Any]]:
-    """As nodes read them that see the file, which is what those get that don't."""
-    source: Any = read_input(files)
-    found = list(records_of((split, None) for split in file_plan(source, 2).splits))
-    assert list(records_of(blocks(source, folder))) == found
-    return found
 
 
 LETTERS = st.sampled_from(["a", "ü", "\n", '"', ",", ";", " ", "\r\n", "some words"])
@@ -290,7 +282,7 @@ def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: typ
     "how",
     [{"header": "name"}, {"header": []}, {"separator": ",,"}, {"skip_lines": -1}, {"escape": '"'}],
 )
-def test_arguments_that_mean_nothing(how: dict[str, Any]) -> None:
+def test_invalid_arguments_are_refused(how: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
         Csv("a.csv", **how)
 

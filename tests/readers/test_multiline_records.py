@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from test_rows import records
-from test_text_as_it_is import records_of, shrink
+from reader_helpers import records, records_of, shrink
 
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
@@ -56,7 +55,7 @@ def test_records_begin_where_the_pattern_says(
 
 
 @given(LINES, ENCODINGS, st.sampled_from(["\n\n", "\n//\n"]), BYTES, BYTES)
-def test_lines_that_separate(
+def test_separator_lines(
     lines: list[str], encoding: str, separator: str, split_bytes: int, read_bytes: int
 ) -> None:
     text = "".join(f"{line}\n" for line in lines)
@@ -69,7 +68,7 @@ def test_lines_that_separate(
 
 
 @given(LINES, ENCODINGS, st.sampled_from(["\0", ">", "x"]), BYTES, BYTES)
-def test_signs_that_separate(
+def test_separator_characters(
     lines: list[str], encoding: str, sign: str, split_bytes: int, read_bytes: int
 ) -> None:
     text = "." + "\r\n".join(lines).replace("//", "\0")
@@ -106,7 +105,7 @@ def test_bytes_that_are_no_text(tmp_path: Path) -> None:
     assert [type(record) for _, record in found] == [str, Undecodable, Undecodable, str]
 
 
-def test_a_sign_that_may_be_part_of_a_letter(tmp_path: Path) -> None:
+def test_a_separator_that_can_be_part_of_a_character(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes("a|b".encode("gbk"))
     files = TextRecords(tmp_path / "a", separator="|", encoding="gbk")
     with pytest.raises(InputEncodingError, match=r"save .* in UTF-8"):
@@ -126,7 +125,7 @@ def test_a_sign_that_may_be_part_of_a_letter(tmp_path: Path) -> None:
         ({"separator": "\n"}, "one character"),
     ],
 )
-def test_mistakes_are_named(how: dict[str, Any], message: str) -> None:
+def test_invalid_input_is_explained(how: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         TextRecords("a", **how)
 

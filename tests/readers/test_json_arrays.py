@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from test_rows import records
-from test_text_as_it_is import records_of, shrink
+from reader_helpers import records, records_of, shrink
 
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
@@ -59,7 +58,7 @@ def test_items_are_those_of_the_array(
         ("[1, {a: 2}" + "," * 100, "item 1 of .* is not valid JSON"),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, content: str, message: str) -> None:
+def test_invalid_input_is_explained(tmp_path: Path, content: str, message: str) -> None:
     (tmp_path / "a").write_text(content)
     with pytest.raises(InputUnreadableError, match=message):
         records(JsonArray(tmp_path / "a"), tmp_path)

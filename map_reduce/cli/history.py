@@ -1,0 +1,54 @@
+"""The commands that read the history of jobs."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+
+from map_reduce.cli.exit_status import EXIT_FAILED
+from map_reduce.client.history.logs import print_logs
+from map_reduce.client.history.records import job_record, jobs_text
+from map_reduce.client.history.replay import again, chosen, kept_functions, print_error
+
+
+def list_jobs(options: argparse.Namespace) -> int:
+    """Print the running and past jobs."""
+    text = jobs_text(
+        options.address,
+        options.certs_folder,
+        as_json=options.json,
+        everything=options.all,
+        scripts=options.scripts,
+    )
+    print(text)
+    return 0
+
+
+def show_job(options: argparse.Namespace) -> int:
+    """Print everything that is known about a job."""
+    record = job_record(options.address, options.certs_folder, options.job)
+    print(json.dumps(record.as_dict(), indent=1) if options.json else record)
+    return 0
+
+
+def show_logs(options: argparse.Namespace) -> int:
+    """Print the output of a job."""
+    print_logs(options.address, options.certs_folder, options.job, follow=options.follow)
+    return 0
+
+
+def replay_failure(options: argparse.Namespace) -> int:
+    """Call a function of a job again with a record that it failed at."""
+    record = job_record(options.address, options.certs_folder, options.job)
+    call = chosen(record.failed_calls, options.record)
+    functions = kept_functions(record.id, alone=True)
+    print(f"map-reduce: replaying {call.where}", file=sys.stderr)
+    try:
+        result = again(call, *functions, pdb=options.pdb)
+    except Exception as error:  # noqa: BLE001  the user's function can raise anything
+        print_error(error)
+        return EXIT_FAILED
+    if not options.pdb or result is not None:
+        print(f"it gives {result!r}")
+    return 0

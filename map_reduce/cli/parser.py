@@ -1,0 +1,421 @@
+"""Defines the command line: every command, its flags, and the function that runs it.
+
+Each such function takes the parsed options and returns the exit status. Its module is imported only
+when the command runs, so ``--help`` is quick, and no command loads what only another one needs.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce._version import VERSION
+from map_reduce.cli.flags import (
+    NETWORK_HOSTS_MAX,
+    Parser,
+    add_certs_flag,
+    add_cluster_flags,
+    add_job_argument,
+    add_output_flags,
+)
+from map_reduce.cli.init_process import let_node_be_second
+from map_reduce.files import INPUT_FORMATS
+from map_reduce.util.arguments import StoreOnce
+from map_reduce.util.lazy import Late
+
+if TYPE_CHECKING:
+    from map_reduce.cli import certs as certs_commands
+    from map_reduce.cli import cluster as cluster_commands
+    from map_reduce.cli import dashboard as dashboard_command
+    from map_reduce.cli import doctor as doctor_command
+    from map_reduce.cli import health as health_commands
+    from map_reduce.cli import history as history_commands
+    from map_reduce.cli import jobs as jobs_commands
+    from map_reduce.cli import node as node_command
+    from map_reduce.cli import run as run_command
+    from map_reduce.cli import status as status_command
+    from map_reduce.cli import use as use_command
+else:
+    certs_commands = Late("map_reduce.cli.certs")
+    cluster_commands = Late("map_reduce.cli.cluster")
+    dashboard_command = Late("map_reduce.cli.dashboard")
+    doctor_command = Late("map_reduce.cli.doctor")
+    health_commands = Late("map_reduce.cli.health")
+    history_commands = Late("map_reduce.cli.history")
+    jobs_commands = Late("map_reduce.cli.jobs")
+    node_command = Late("map_reduce.cli.node")
+    run_command = Late("map_reduce.cli.run")
+    status_command = Late("map_reduce.cli.status")
+    use_command = Late("map_reduce.cli.use")
+
+NODE_DAYS = 365
+"""Days that a new certificate is valid, by default."""
+
+
+DUE_DAYS = 30
+"""Days before its end when a certificate is due for renewal; nodes begin to warn later."""
+
+
+def build_parser() -> Parser:
+    """Return the parser of all commands. The option ``command`` is the function to run."""
+    parser = Parser(prog="map-reduce", description="MapReduce on a ring of equal nodes.")
+    parser.add_argument("--version", action="version", version=f"map-reduce {VERSION}")
+    commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    _add_run(commands)
+    _add_job_commands(commands)
+    _add_cluster_commands(commands)
+    _add_node(commands)
+    _add_dashboard(commands)
+    _add_certs(commands)
+    return parser
+
+
+def _add_run(commands: Any) -> None:
+    """Add the command that most people need first."""
+    run = commands.add_parser(
+        "run",
+        help="run a job over files, and print its results",
+        epilog="Example: map-reduce run 'logs/*' --map 'fields(7)' --reduce count --top 20",
+    )
+    add = run.add_argument
+    add("files", nargs="+", metavar="FILE", help="paths or patterns; - is standard input")
+    for role, ready in (
+        ("map", "words or 'fields(7)'"),
+        ("reduce", "sum or 'top(3)'"),
+        ("combine", ""),
+    ):
+        add(
+            f"--{role}",
+            action=StoreOnce,
+            metavar="WHERE:NAME",
+            help=f"the {role} function, as in jobs.py:count or package.module:count"
+            + (f"; or a ready-made one, as in {ready}" if ready else ""),
+        )
+    for role in ("mapper", "combiner", "reducer"):
+        add(f"--{role}", action=StoreOnce, metavar="COMMAND", help=f"a shell command as the {role}")
+    add(
+        "--many-reducers",
+        action="store_true",
+        help="run --reducer several times, each time with different keys",
+    )
+    add_cluster_flags(run)
+    add(
+        "--on",
+        metavar="ADDRESS",
+        help="run the job on Dask, Ray or Spark, such as dask://HOST:8786",
+    )
+    add(
+        "--encoding",
+        action=StoreOnce,
+        default="utf-8",
+        help="encoding of the files (default utf-8)",
+    )
+    add(
+        "--input-format",
+        action=StoreOnce,
+        default="lines",
+        choices=INPUT_FORMATS,
+        help="what map receives: lines (default), rows of CSV or Parquet, JSON, records of several "
+        "lines, or whole files as text or bytes",
+    )
+    add(
+        "--begin",
+        action=StoreOnce,
+        metavar="PATTERN",
+        help="how the first line of a record begins, such as '>'",
+    )
+    add(
+        "--separator",
+        action=StoreOnce,
+        metavar="TEXT",
+        help=r"text between records, such as '\n\n', or between columns of CSV",
+    )
+    add(
+        "--header",
+        action=StoreOnce,
+        metavar="NAMES",
+        help="names for the columns of CSV, such as city,amount",
+    )
+    add(
+        "--skip-lines",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="skip N lines above the first row of CSV",
+    )
+    add(
+        "--escape",
+        action=StoreOnce,
+        metavar="SIGN",
+        help=r"what stands before quotes within columns of CSV: '\'",
+    )
+    add(
+        "--no-quotes",
+        dest="quotes",
+        action="store_const",
+        const=False,
+        help="quotes in CSV are text, as in many TSV files",
+    )
+    add("--sort", action="store_true", help="sort the results by key")
+    add(
+        "--sort-values",
+        action=StoreOnce,
+        nargs="?",
+        const="",
+        metavar="WHERE:NAME",
+        help="sort the values that reduce gets, by a function if you name one",
+    )
+    add_output_flags(run)
+    add(
+        "--on-bad-record",
+        default="fail",
+        metavar="fail|skip:N|skip:P%",
+        help="how many bad records can be left out (default: none)",
+    )
+    add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
+    add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")
+    add("--no-backups", action="store_true", help="do not start slow tasks a second time")
+    add("--profile", action="store_true", help="measure how much time each function takes")
+    add("--dashboard", action="store_true", help="print a link to a page about the job")
+    run.set_defaults(command=lambda options: run_command.run_job(options))
+
+
+def _add_job_commands(commands: Any) -> None:
+    """Add the commands about the jobs of a cluster."""
+    jobs = commands.add_parser("jobs", help="list the running and past jobs of a cluster")
+    jobs.add_argument("--all", action="store_true", help="list all past jobs, not only the latest")
+    jobs.add_argument("--scripts", action="store_true", help="list jobs that ran inside scripts")
+    add_cluster_flags(jobs)
+    jobs.add_argument("--json", action="store_true", help="print JSON for programs")
+    jobs.set_defaults(command=lambda options: history_commands.list_jobs(options))
+
+    show = commands.add_parser("show", help="show everything that is known about a job")
+    add_job_argument(show)
+    show.add_argument("--json", action="store_true", help="print JSON for programs")
+    show.set_defaults(command=lambda options: history_commands.show_job(options))
+
+    logs = commands.add_parser("logs", help="show the output that a job has printed")
+    logs.add_argument("--follow", action="store_true", help="continue until the job has ended")
+    add_job_argument(logs)
+    logs.set_defaults(command=lambda options: history_commands.show_logs(options))
+
+    replay = commands.add_parser(
+        "replay", help="call a function again with the record that it failed at"
+    )
+    replay.add_argument(
+        "--pdb", action="store_true", help="open the debugger at the line that fails"
+    )
+    replay.add_argument(
+        "--record",
+        action=StoreOnce,
+        type=int,
+        default=1,
+        metavar="N",
+        help="choose another record that failed",
+    )
+    add_job_argument(replay)
+    replay.set_defaults(command=lambda options: history_commands.replay_failure(options))
+
+    cancel = commands.add_parser("cancel", help="stop a job")
+    release = commands.add_parser("release", help="stop a job, and delete its data and results")
+    fetch = commands.add_parser("fetch", help="wait for a job, then print or save its results")
+    for command in (cancel, release, fetch):
+        add_job_argument(command)
+    add_output_flags(fetch)
+    cancel.set_defaults(command=lambda options: jobs_commands.cancel_job(options))
+    release.set_defaults(command=lambda options: jobs_commands.release_job(options))
+    fetch.set_defaults(command=lambda options: jobs_commands.fetch_results(options))
+
+
+def _add_cluster_commands(commands: Any) -> None:
+    """Add the commands about clusters."""
+    cluster = commands.add_parser("cluster", help="run a ring of nodes on this machine")
+    cluster.add_argument("--nodes", type=int, default=3, help="number of nodes (default 3)")
+    cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
+    cluster.add_argument("--slots", type=int, help="number of worker processes of each node")
+    cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
+    cluster.set_defaults(command=lambda options: cluster_commands.start_cluster(options))
+
+    status = commands.add_parser("status", help="show the nodes of a cluster and their jobs")
+    add_cluster_flags(status)
+    status.add_argument("--json", action="store_true", help="print JSON for programs")
+    status.set_defaults(command=lambda options: status_command.show_status(options))
+
+    ring = commands.add_parser("ring", help="check whether a cluster is healthy")
+    add_cluster_flags(ring)
+    ring.add_argument("--json", action="store_true", help="print JSON for programs")
+    ring.add_argument(
+        "--wait",
+        type=float,
+        default=0.0,
+        metavar="S",
+        help="wait up to S seconds until everything is in order",
+    )
+    ring.add_argument("--nodes", type=int, help="number of nodes that the cluster should have")
+    ring.add_argument(
+        "--accept", action="store_true", help="stop expecting the nodes that are gone"
+    )
+    ring.set_defaults(command=lambda options: health_commands.check_ring(options))
+
+    ping = commands.add_parser("ping", help="check one node")
+    ping.add_argument(
+        "--address", metavar="HOST:PORT", help="address of the node (default: MR_HOST and MR_PORT)"
+    )
+    add_certs_flag(ping, "node or client")
+    ping.add_argument("--json", action="store_true", help="print JSON for programs")
+    ping.add_argument("--alive", action="store_true", help="only check whether the node answers")
+    ping.set_defaults(command=lambda options: health_commands.check_node(options))
+
+    doctor = commands.add_parser(
+        "doctor", help="find problems of this machine and its cluster, and say how to fix them"
+    )
+    add_cluster_flags(doctor, "node or client")
+    doctor.set_defaults(command=lambda options: doctor_command.diagnose(options))
+
+    use = commands.add_parser(
+        "use", help="choose the cluster that ServerInterface() and the commands use"
+    )
+    use.add_argument(
+        "addresses", nargs="*", metavar="HOST:PORT", help="one or more nodes of the cluster"
+    )
+    add_certs_flag(use, "client")
+    use.add_argument("--nodes", type=int, help="wait until the cluster has this number of nodes")
+    use.add_argument("--forget", action="store_true", help="forget the cluster")
+    use.add_argument("--source", default="", help=argparse.SUPPRESS)
+    use.set_defaults(command=lambda options: use_command.choose_cluster(options))
+
+    stop = commands.add_parser("stop", help="stop all nodes of a cluster")
+    add_cluster_flags(stop, "node")
+    stop.set_defaults(command=lambda options: cluster_commands.stop_nodes(options))
+
+
+def _add_node(commands: Any) -> None:
+    """Add the command that runs one node, for supervisors."""
+    node = commands.add_parser("node", help="run one node, until Ctrl-C")
+    add = node.add_argument
+    add("--host", help="address to listen on (default 127.0.0.1; MR_HOST)")
+    add("--port", type=int, help="port to listen on (default: a free one; MR_PORT)")
+    add(
+        "--join",
+        action="append",
+        default=[],
+        metavar="HOST:PORT",
+        help="join the ring of this node",
+    )
+    add(
+        "--found",
+        action="store_true",
+        help="start a new ring if none of the --join nodes is in one",
+    )
+    add("--slots", type=int, help="number of worker processes (MR_SLOTS)")
+    add("--data-folder", type=Path, help="folder for data (MR_DATA_FOLDER)")
+    add(
+        "--history-jobs-max",
+        type=int,
+        metavar="N",
+        help="number of past jobs to remember (MR_HISTORY_JOBS_MAX)",
+    )
+    add(
+        "--history-days-max",
+        type=float,
+        metavar="DAYS",
+        help="days to remember past jobs (MR_HISTORY_DAYS_MAX)",
+    )
+    add(
+        "--metrics-address",
+        metavar="HOST:PORT",
+        help="serve /metrics and /health at this address, or port of loopback (MR_METRICS_ADDRESS)",
+    )
+    add_certs_flag(node, "node")
+    add("--ready-fd", type=int, help=argparse.SUPPRESS)
+    add("--lifeline", action="store_true", help=argparse.SUPPRESS)
+    node.set_defaults(command=_run_node)
+
+
+def _run_node(options: argparse.Namespace) -> int:
+    let_node_be_second()  # before the node's imports, whose memory both processes would use
+    return node_command.run_node(options)
+
+
+def _add_dashboard(commands: Any) -> None:
+    """Add the command that serves the dashboard."""
+    command = commands.add_parser("dashboard", help="open a page about jobs and the ring")
+    add_cluster_flags(command)
+    command.add_argument(
+        "--port", type=int, default=0, help="port of the page (default: a free one)"
+    )
+    command.add_argument(
+        "--host-name",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="host name or full address of the page behind a proxy",
+    )
+    command.add_argument("--no-browser", action="store_true", help="only print the link")
+    command.set_defaults(command=lambda options: dashboard_command.open_dashboard(options))
+
+
+def _add_certs(commands: Any) -> None:
+    """Add the commands that make and show certificates."""
+    certs = commands.add_parser("certs", help="make and show certificates")
+    actions = certs.add_subparsers(metavar="ACTION", required=True)
+
+    init = actions.add_parser("init", help="make the authority of a cluster")
+    init.set_defaults(command=lambda options: certs_commands.init_authority(options))
+
+    issue = actions.add_parser("issue", help="make the certificates of a node or a client")
+    issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
+    issue.add_argument(
+        "--client",
+        action=StoreOnce,
+        metavar="NAME",
+        help="make the certificates of a client instead",
+    )
+    issue.add_argument(
+        "--host", action="append", default=[], help="address or name of the node; can be repeated"
+    )
+    issue.add_argument(
+        "--network",
+        action="append",
+        default=[],
+        metavar="A.B.C.D/N",
+        help=f"all addresses of a network (at most {NETWORK_HOSTS_MAX})",
+    )
+    issue.add_argument("--renew", action="store_true", help="replace the existing ones")
+    issue.set_defaults(command=lambda options: certs_commands.issue_certs(options))
+
+    renew = actions.add_parser(
+        "renew", help="renew all certificates that expire soon or have expired"
+    )
+    renew.add_argument(
+        "--within",
+        type=float,
+        default=DUE_DAYS,
+        metavar="DAYS",
+        help=f"renew all that expire within this number of days (default {DUE_DAYS})",
+    )
+    renew.set_defaults(command=lambda options: certs_commands.renew_certs(options))
+    for action in (issue, renew):
+        action.add_argument(
+            "--days",
+            type=int,
+            default=NODE_DAYS,
+            help=f"days that the certificates are valid (default {NODE_DAYS})",
+        )
+
+    roll = actions.add_parser("roll-over", help="replace the authority in two steps")
+    roll.add_argument("--finish", action="store_true", help="stop trusting the old authority")
+    roll.set_defaults(command=lambda options: certs_commands.roll_over_authority(options))
+
+    show = actions.add_parser(
+        "show", help="show the certificates in a folder, and when they expire"
+    )
+    show.set_defaults(command=lambda options: certs_commands.show_certs(options))
+
+    for action in (init, issue, renew, roll, show):
+        action.add_argument(
+            "--folder",
+            type=Path,
+            help="folder for certificates (default: map-reduce/certs in the configuration folder)",
+        )

@@ -1,0 +1,102 @@
+"""The command ``map-reduce use``, which chooses the cluster of this machine."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from map_reduce.client.cluster.ring_report import report_of_ring
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.server.discovery import (
+    ClusterFile,
+    credentials,
+    read_cluster_file,
+    write_cluster_file,
+)
+from map_reduce.session.cluster import Access, connect
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.environment import cluster_file_path
+
+COMPLETE_S_MAX = 90.0
+RING_POLL_S = 0.2
+
+
+def choose_cluster(options: argparse.Namespace) -> int:
+    """Write the cluster file, or with ``--forget`` remove it."""
+    if options.forget:
+        print(_forget(options.source))
+    elif not options.addresses:
+        raise ConfigError("name the addresses of some nodes, or --forget")
+    else:
+        print(_remember(options.addresses, options.certs_folder, options.nodes, options.source))
+    return 0
+
+
+def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, source: str) -> str:
+    """Write the cluster file. With ``nodes``, first wait until the ring is whole and has that size.
+
+    Raises:
+        NoNodeError: no node answers.
+        ClusterError: the ring is not whole after 90 s; the message says why.
+        ConfigError: the certificates or an address cannot be used.
+    """
+
+    entries = [Address.parse(text) for text in addresses]
+    identity = credentials(certs)
+    until_s = time.monotonic() + (COMPLETE_S_MAX if nodes else 0.0)
+    while True:
+        transport = PyroTransport(identity)
+        try:
+            access = connect(entries, transport)
+        except NoNodeError as error:
+            transport.close()
+            if time.monotonic() >= until_s:
+                raise
+            missing = str(error)
+        else:
+            try:
+                members, missing = _inspect_ring(access, nodes)
+            except ClusterError as error:
+                missing = str(error)
+            finally:
+                access.close()
+            if not missing:
+                break
+        if time.monotonic() >= until_s:
+            raise ClusterError(f"the ring is not complete after {COMPLETE_S_MAX:g} s: {missing}")
+        time.sleep(RING_POLL_S)
+    path = cluster_file_path()
+    folder = "" if certs is None else str(certs.resolve())
+    node_addresses = tuple(str(member.address) for member in members)
+    write_cluster_file(ClusterFile(access.cluster_id, node_addresses, 0, "", folder, source), path)
+    return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
+
+
+def _inspect_ring(access: Access, nodes: int | None) -> tuple[Sequence[Member], str]:
+    """Return the ring's members, and what is missing until it is whole and has ``nodes`` nodes.
+
+    With ``nodes``, each member of the result has answered itself: what a single node knows of the
+    ring can be older.
+    """
+    members = access.members()
+    if nodes is None:
+        return members, ""
+    report = report_of_ring(access, [member.address for member in members])
+    if (size := len(report.census.places)) != nodes:
+        return members, f"it has {size} of {nodes} nodes"
+    return [place.member for place in report.census.places], "; ".join(
+        [*report.wrong, *report.flaws][:3]
+    )
+
+
+def _forget(source: str) -> str:
+    """Remove the cluster file; with a ``source``, only if that source wrote it."""
+    path = cluster_file_path()
+    content = read_cluster_file(path)
+    if content is None or (source and content.source != source):
+        return "no cluster was known"
+    path.unlink(missing_ok=True)
+    return f"forgot cluster {content.cluster_id}"

@@ -1,0 +1,139 @@
+"""Detects the encoding of a text from its bytes.
+
+The first bytes also show which character ends its lines.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+
+import msgspec
+
+from map_reduce.errors import InputEncodingError
+from map_reduce.messages.work import TextFormat
+from map_reduce.readers.line_endings import WIDE_ENCODINGS, line_ends
+
+LOOK_BYTES = 1 << 18
+"""How many bytes from the beginning of a text are used to detect its line ends."""
+
+
+_BYTE_ORDER_MARKS = (
+    (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is its beginning
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+
+
+_FIRST_BYTES = {mark[0] for mark, _ in _BYTE_ORDER_MARKS}
+
+
+_NULL_SCAN_BYTES = 1 << 10
+
+_CONTROLS = bytes({*range(32)} - {*b"\t\n\v\f\r\x1a\x1b"})
+
+_CONTEXT_BYTES = 1 << 10
+
+_OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
+"""In Western European words, characters beyond ASCII are rarely next to one another."""
+
+_DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-z]")
+"""Bytes within a word that are letters only in the code pages of DOS and old Macs."""
+
+
+def look(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
+    """Detect a text's format from its first bytes. Also returns the length of its byte-order mark.
+
+    A mark overrides the user's encoding, which may be meant for many files. ``first`` has
+    :data:`LOOK_BYTES` bytes, or the whole text.
+
+    Raises:
+        InputEncodingError: the encoding does not exist, or is clearly wrong.
+    """
+    if first and first[0] in _FIRST_BYTES:
+        for mark, encoding in _BYTE_ORDER_MARKS:
+            if first.startswith(mark):
+                marked = msgspec.structs.replace(format, encoding=encoding)
+                return _with_line_end(first[len(mark) :], marked), len(mark)
+    if format.encoding == "utf-8" and b"\0" not in first[:_NULL_SCAN_BYTES]:
+        return _with_line_end(first, format), 0
+    return _with_line_end(first, _without_mark(first, format, path)), 0
+
+
+def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
+    """If there are carriage returns but no line feeds, carriage returns end the lines."""
+    if format.line_end != "\n" or b"\r" not in first:
+        return format
+    ends = line_ends(format)
+    if ends.carries or ends.first(first):
+        return format
+    old_mac = msgspec.structs.replace(format, line_end="\r")
+    return old_mac if line_ends(old_mac).first(first) else format
+
+
+def _without_mark(first: bytes, format: TextFormat, path: str) -> TextFormat:
+    name = line_ends(format).encoding
+    if name == "utf-8-sig":
+        return msgspec.structs.replace(format, encoding="utf-8")
+    evident = _wide_encoding(first[:_NULL_SCAN_BYTES])
+    if name in ("utf-16", "utf-32"):
+        if not evident.startswith(name) and first:
+            raise InputEncodingError(
+                f"{path!r} has no byte-order mark, so its {name} can have two byte orders; pass "
+                f'encoding="{name}-le" (usual on Windows) or "{name}-be"'
+            )
+        return msgspec.structs.replace(format, encoding=evident or f"{name}-le")
+    if evident and name not in WIDE_ENCODINGS:
+        raise InputEncodingError(
+            f"{path!r} is not {format.encoding} but {evident}, without a byte-order mark: every "
+            f'other byte is 0. Pass encoding="{evident}"'
+        )
+    return format
+
+
+def _wide_encoding(first: bytes) -> str:
+    """Detect an encoding with two or four bytes for each character; "" if it is none.
+
+    In these, most characters have zeros in their upper bytes, as do all spaces and line ends.
+    """
+    for width in (4, 2):
+        characters = len(first) // width
+        zeros = [first[at : characters * width : width].count(0) for at in range(width)]
+        most = characters * 2 // 3
+        if characters < 2 or sum(count > most for count in zeros) != width - 1:
+            continue
+        if zeros[0] <= characters // 20:
+            return f"utf-{8 * width}-le"
+        if zeros[-1] <= characters // 20:
+            return f"utf-{8 * width}-be"
+    return ""
+
+
+def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
+    """Say what to do about a file that is not in the expected encoding."""
+    around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
+    if len(around.translate(None, _CONTROLS)) < len(around):
+        return (
+            "It also has control characters, so it is probably damaged or not a text file; leave "
+            'it out, or pass errors="replace" to read it anyway'
+        )
+    lenient = 'to replace such bytes, pass errors="replace"'
+    non_ascii = [
+        character for character in around.decode("utf-8", "replace") if not character.isascii()
+    ]
+    if 2 * non_ascii.count("\ufffd") < len(non_ascii):
+        return (
+            "The text around it is UTF-8, so it is probably damaged; to leave out such lines, pass "
+            f'Options(on_bad_record="skip:10"); {lenient}'
+        )
+    encoding, purpose = "cp1252", "for Western European text from Windows"
+    if _OTHER_SCRIPT.search(around):
+        encoding, purpose = "cp1251", 'for Cyrillic ("gbk", "cp932", "cp949": East Asian)'
+    elif _DOS_LETTER.search(around):
+        encoding, purpose = "cp850", 'for Western European text from DOS ("mac_roman": old Macs)'
+    return (
+        f'If it has another encoding, pass it, as in Files({path!r}, encoding="{encoding}") '
+        f"or --encoding {encoding} {purpose}; {lenient}"
+    )

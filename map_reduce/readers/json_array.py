@@ -1,0 +1,220 @@
+"""Converts one long JSON array to a line for each item, piece by piece.
+
+The end of an item of a JSON array can be found only by reading everything before it. So each worker
+searches a large array from its beginning. That takes little time compared to mapping the items.
+
+Many items are checked at once: the text from an item's beginning up to a bracket or comma consists
+of complete items if it is valid JSON in its own brackets. If that fails, as at the end of an array
+or if the text is valid only for Python's parser, items are read one by one. Strings in JSON never
+contain a raw line end, so an item can be put on one line.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+import msgspec
+
+from map_reduce.errors import InputUnreadableError, shortened
+from map_reduce.messages.base import json_decoder
+from map_reduce.readers.lines import Lines, PieceAt
+
+ITEM_CHARACTERS_MAX = 256 << 20
+
+
+CUT_OFF_CHARACTERS = 64
+"""An error this close to the end of the text may disappear when more is read."""
+
+
+EXCERPT_CHARACTERS = 100
+"""How much of an item is enough for a message."""
+
+
+TRIES = 8
+"""How many places are tried as the end of many items."""
+
+
+_CLOSING_BRACKETS = {"{": "}", "[": "]"}
+
+
+_SPACE = re.compile(r"[ \t\n\r]*")
+
+
+_REST_OF_NUMBER = re.compile(r"[-+.eE\d]*")
+"""A text that was read up to ``1.`` or ``1e`` has only a part of the number."""
+
+
+_LINE_ENDS = str.maketrans("\r\n", "  ")
+
+
+def item_lines(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    """Yield the items of an array as lines in UTF-8. Only the encoding of ``lines`` is used.
+
+    Raises:
+        InputEncodingError: some bytes are not text in this encoding.
+        InputUnreadableError: the text is no array, or is invalid from some item on.
+    """
+    decoder = codecs.getincrementaldecoder(lines.format.encoding)(lines.format.errors)
+    array = _ArrayParser(lines.path)
+    before = 0
+    for data, bytes_in in chain(pieces, ((b"", -1),)):
+        is_last = bytes_in < 0
+        try:
+            text = decoder.decode(data, is_last)
+        except UnicodeError as error:
+            raise lines.undecodable(error) from error
+        lines.pass_over(data)
+        if items := array.items(text, is_last):
+            read = before if is_last else bytes_in
+            yield "".join(items).encode("utf-8", "surrogatepass"), read
+        if array.failure:
+            raise array.failure
+        before = bytes_in
+
+
+class _ArrayParser:
+    """The text of an array that was read but not yet returned as items.
+
+    Attributes:
+        failure: the reason why no more items follow.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.failure: InputUnreadableError | None = None
+        self._path = path
+        self._parts: list[str] = []
+        self._length = self._parsed_length = 0
+        self._awaited = ""  # the text cannot be complete without it
+        self._count = 0
+        self._decode = json.JSONDecoder().raw_decode
+        self._split = json_decoder(list[msgspec.Raw]).decode
+        self._expected = "["  # then "first", ",", "item" after a comma, and "end"
+
+    def items(self, more: str, is_last: bool) -> list[str]:
+        """Add text. Returns the items that are now complete, as lines."""
+        self._parts.append(more)
+        self._length += len(more)
+        if self._awaited in more:
+            self._awaited = ""
+        wanted = (
+            ITEM_CHARACTERS_MAX
+            if self._awaited
+            else min(2 * self._parsed_length, ITEM_CHARACTERS_MAX)
+        )
+        if self._length < wanted and not is_last:
+            return []  # so that a long item is not parsed again for each piece
+        text = "".join(self._parts)
+        self._parts.clear()
+        item_texts: list[str] = []
+        try:
+            at = self._take_items(text, item_texts, is_last)
+        except InputUnreadableError as error:
+            self.failure = error
+            return item_texts
+        self._parts = [text[at:]]
+        self._length = self._parsed_length = len(text) - at
+        if is_last and self._expected not in ("end", "["):
+            what = "and the end of the array are missing: the file is not complete"
+            self.failure = self._error("", what)
+        return item_texts
+
+    def _take_items(self, text: str, item_texts: list[str], is_last: bool) -> int:
+        """Add the complete items to ``item_texts``. Returns where the rest begins."""
+        at = self._find_start(text, 0)
+        if at < len(text) and (batch := self._take_batch(text, at)):
+            lines, end = batch
+            item_texts.append(lines)
+            self._expected, at = ",", end
+        while (at := self._find_start(text, at)) < len(text):
+            end = self._find_end(text, at, is_last)
+            if not end:
+                break
+            item_texts.append(text[at:end].translate(_LINE_ENDS) + "\n")
+            self._expected, at = ",", end
+            self._count += 1
+        return at
+
+    def _take_batch(self, text: str, at: int) -> tuple[str, int] | None:
+        """The lines of many items from this one on, and where the last of them ends."""
+        character = _CLOSING_BRACKETS.get(text[at], ",")
+        end = len(text)
+        for _ in range(TRIES):
+            end = text.rfind(character, at, end)
+            if end <= at:
+                return None
+            last = end if character == "," else end + 1
+            try:
+                items = self._split(f"[{text[at:last]}]".encode("utf-8", "surrogatepass"))
+            except (msgspec.DecodeError, RecursionError):
+                continue
+            self._count += len(items)
+            data = b"\0".join(items)
+            if b"\n" in data or b"\r" in data:
+                data = data.replace(b"\n", b" ").replace(b"\r", b" ")
+            lines = data.replace(b"\0", b"\n").decode("utf-8", "surrogatepass")
+            return f"{lines}\n", last
+        return None
+
+    def _find_start(self, text: str, at: int) -> int:
+        """The start of the next item, or the end of the text."""
+        while (at := _SPACE.match(text, at).end()) < len(text):  # type: ignore[union-attr]
+            character = text[at]
+            if self._expected == "[":
+                if character != "[":
+                    raise self._not_array_error(text[at:])
+                self._expected = "first"
+            elif self._expected == "end":
+                raise InputUnreadableError(
+                    f"{self._path!r} has more text after its JSON array: {shortened(text[at:])!r}. "
+                    "If each line is a JSON value, pass JsonLines(…)"
+                )
+            elif character == "]" and self._expected != "item":
+                self._expected = "end"
+            elif character == "]":
+                raise self._error("", "is missing: the array has a comma after its last item")
+            elif self._expected in ("first", "item"):
+                return at
+            elif character == ",":
+                self._expected = "item"
+            else:
+                raise self._error(text[at:], "has no comma before it")
+            at += 1
+        return at
+
+    def _find_end(self, text: str, at: int, is_last: bool) -> int:
+        """The end of an item, or 0 if it is not in the text read so far."""
+        try:
+            _, end = self._decode(text, at)
+        except json.JSONDecodeError as error:
+            begin = text[at : at + EXCERPT_CHARACTERS]
+            is_cut = error.msg.startswith("Unterminated") or error.pos + CUT_OFF_CHARACTERS > len(
+                text
+            )
+            if is_last or not is_cut:
+                raise self._error(begin, f"is not valid JSON ({error.msg})") from error
+            if len(text) - at >= ITEM_CHARACTERS_MAX:
+                reason = f"does not end within {ITEM_CHARACTERS_MAX} characters ({error.msg})"
+                raise self._error(begin, reason) from error
+            self._awaited = '"' if error.msg.startswith("Unterminated string") else ""
+            return 0
+        except RecursionError as error:
+            raise self._error(text[at:], "is nested too deeply") from error
+        can_continue = _REST_OF_NUMBER.match(text, end).end() == len(text)  # type: ignore[union-attr]
+        return end if is_last or not can_continue else 0
+
+    def _error(self, text: str, reason: str) -> InputUnreadableError:
+        excerpt = f": {shortened(text)!r}" if text else ""
+        return InputUnreadableError(
+            f"item {self._count} of {self._path} (counted from 0) {reason}{excerpt}"
+        )
+
+    def _not_array_error(self, text: str) -> InputUnreadableError:
+        return InputUnreadableError(
+            f"{self._path!r} is not a JSON array: it begins with {shortened(text)!r}. If each line "
+            "is a JSON value, pass JsonLines(…); if the array is inside an object, pass "
+            'json.load(open(…))["name"]'
+        )

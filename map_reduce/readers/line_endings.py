@@ -1,0 +1,135 @@
+"""Finds the ends of lines in encoded text, without decoding it.
+
+Text can be cut at its line ends without decoding, if the bytes of a line end have no other meaning.
+That is true for UTF-8, the code pages and the East Asian encodings, in which the byte ``\\n`` is
+always a line feed; for UTF-16 and UTF-32 at every second or fourth byte; and for EBCDIC with
+another byte. In ISO 2022, HZ and UTF-7, the meaning of a byte depends on earlier lines. Such text
+can be split into lines, but must be decoded from its beginning.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from map_reduce.errors import InputEncodingError
+from map_reduce.messages.work import TextFormat
+from map_reduce.util.native import count_line_ends
+
+WIDE_ENCODINGS = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}
+
+
+_STATEFUL = ("utf_7", "hz", "iso2022")
+"""The beginnings of the names of encodings in which a byte's meaning depends on earlier ones."""
+
+BACKWARDS_BYTES_MIN, BACKWARDS_BYTES_MAX = 1 << 10, 4 << 20
+
+
+class LineEnds(NamedTuple):
+    """The bytes that end a line in an encoding, at positions that are multiples of their length."""
+
+    mark: bytes
+    encoding: str
+    carries: bool
+    """Whether the meaning of a line's bytes depends on earlier lines."""
+
+    def last(self, data: bytes, before: int | None = None) -> int:
+        """The end of the last complete line in ``data`` (up to ``before``); 0 if there is none."""
+        width = len(self.mark)
+        at = data.rfind(self.mark, 0, before)
+        while at > 0 and at % width:
+            at = data.rfind(self.mark, 0, at + width - 1)
+        return at + width if at >= 0 else 0
+
+    def first(self, data: bytes) -> int:
+        """The end of the first line, or 0 if there is none."""
+        width = len(self.mark)
+        at = data.find(self.mark)
+        while at > 0 and at % width:
+            at = data.find(self.mark, at + 1)
+        return at + width if at >= 0 else 0
+
+    def lines(self, data: bytes) -> Iterator[bytes]:
+        """Yield each line of ``data`` with its line end."""
+        width = len(self.mark)
+        start, at = 0, data.find(self.mark)
+        while at >= 0:
+            if at % width:
+                at = data.find(self.mark, at + 1)
+                continue
+            yield data[start : at + width]
+            start = at + width
+            at = data.find(self.mark, start)
+        if start < len(data):
+            yield data[start:]
+
+    def count(self, data: bytes) -> int:
+        """The number of line ends in ``data``."""
+        if self.mark == b"\n":
+            return count_line_ends(data, 0, len(data))
+        if len(self.mark) == 1:
+            return data.count(self.mark)
+        end = self.mark.decode(self.encoding)
+        return data.decode(self.encoding, "replace").count(end)
+
+
+def line_ends(format: TextFormat) -> LineEnds:
+    """Return the line ends of a text in this format.
+
+    Raises:
+        InputEncodingError: there is no such encoding.
+    """
+    try:
+        return _line_ends(format.encoding, format.line_end)
+    except (LookupError, ValueError) as error:  # a null character
+        raise InputEncodingError(f"{format.encoding!r} is not a text encoding: {error}") from error
+
+
+def quote_finder(format: TextFormat) -> LineEnds:
+    """Return a :class:`LineEnds` that finds quotes instead of line ends."""
+    return _line_ends(format.encoding, '"')
+
+
+def lines_backwards(
+    read: Callable[[int, int], bytes], start: int, end: int, ends: LineEnds
+) -> Iterator[bytes]:
+    """Yield the lines from ``start`` to ``end`` in growing blocks, the last block first.
+
+    Args:
+        read: returns the bytes between two positions.
+    """
+    size = BACKWARDS_BYTES_MIN
+    while end > start:
+        position = max(start, end - size)
+        data = read(position, end)
+        block = data[ends.first(data) :] if position > start else data
+        if block:
+            yield block
+            end -= len(block)
+        if size < BACKWARDS_BYTES_MAX or not block:
+            size *= 4
+
+
+def has_unambiguous_line_end(format: TextFormat) -> bool:
+    """Whether the line end is never a part of another character."""
+    ends = line_ends(format)
+    if ends.encoding == "utf-8" or ends.encoding in WIDE_ENCODINGS:
+        return True
+    one_byte = len(bytes(range(256)).decode(ends.encoding, "replace")) == 256
+    return not ends.carries and (one_byte or format.line_end < "0")
+
+
+@lru_cache(maxsize=64)
+def _line_ends(encoding: str, end: str) -> LineEnds:
+    name = codecs.lookup(encoding).name
+    if name in WIDE_ENCODINGS:
+        return LineEnds(end.encode(name), name, False)
+    carries = name.replace("-", "_").startswith(_STATEFUL)
+    if carries or all(character.encode(name) == character.encode("ascii") for character in "\na"):
+        return LineEnds(end.encode("ascii"), name, carries)
+    mark = end.encode(name)
+    if len(mark) == 1 and len(bytes(range(256)).decode(name, "replace")) == 256:  # one byte each
+        return LineEnds(mark, name, False)
+    return LineEnds(end.encode("ascii"), name, True)

@@ -1,0 +1,19 @@
+"""Imports the optional package pyarrow, for the readers that need it."""
+
+from __future__ import annotations
+
+from types import ModuleType
+
+from map_reduce.errors import InputUnreadableError
+
+
+def import_pyarrow(purpose: str = "to read Parquet and Arrow files") -> ModuleType:
+    """Import pyarrow. Raises InputUnreadableError if it is not installed."""
+    try:
+        import pyarrow
+    except ImportError as error:
+        raise InputUnreadableError(
+            f"{purpose}, run pip install 'map-reduce[parquet]' on every node ({error})"
+        ) from error
+    module: ModuleType = pyarrow
+    return module

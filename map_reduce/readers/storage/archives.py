@@ -1,0 +1,108 @@
+"""Opens the members of a zip or tar archive, one after another.
+
+The libraries are imported when they are first needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from map_reduce.errors import InputUnreadableError
+
+_ENCRYPTED = 1
+"""The flag of an encrypted member in a zip archive."""
+
+
+_OFFICE_MEMBERS = {"[Content_Types].xml", "META-INF/manifest.xml"}
+
+
+def _zip_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
+    import zipfile
+
+    if not hasattr(source, "seek"):
+        raise InputUnreadableError(
+            f"{path!r} is a zip archive inside another archive or in a pipe, where it cannot be "
+            "read; unpack it first"
+        )
+    archive = zipfile.ZipFile(source)
+    if _OFFICE_MEMBERS & set(archive.namelist()):
+        raise InputUnreadableError(
+            f"{path!r} is an Office document, which has no lines; save it as CSV or as text"
+        )
+    for member in archive.infolist():
+        if member.is_dir() or not _is_data_file(member.filename):
+            continue
+        yield member.filename, _ZipMember(archive, member, path)
+
+
+class _ZipMember:
+    """A file in a zip archive, opened by the first read. So if that fails, others can be read."""
+
+    def __init__(self, archive: Any, member: Any, path: str) -> None:
+        self._archive = archive
+        self._member = member
+        self._name = f"{path}/{member.filename}"
+        self._file: Any = None
+
+    def read(self, size: int = -1, /) -> bytes:
+        self._file = self._file or self._open()
+        data: bytes = self._file.read(size)
+        return data
+
+    def _open(self) -> Any:
+        if self._member.flag_bits & _ENCRYPTED:
+            raise InputUnreadableError(
+                f"{self._name!r} needs a password; unpack the archive with 7z x, and pass its files"
+            )
+        try:
+            return self._archive.open(self._member)
+        except NotImplementedError as error:
+            import zipfile
+
+            names: Any = zipfile  # its type hints do not have them
+            method = self._member.compress_type
+            raise InputUnreadableError(
+                f"{self._name!r} is compressed with {names.compressor_names.get(method, method)}, "
+                "which Python cannot unpack; unpack the archive with 7z x, and pass its files"
+            ) from error
+
+
+def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
+    import tarfile
+
+    errors: Any = tarfile  # its type hints do not have all of them
+
+    class _TarMember(tarfile.TarInfo):
+        """Python's own takes a damaged header after the first file for the archive's end."""
+
+        @classmethod
+        def fromtarfile(cls, archive: tarfile.TarFile) -> Any:
+            try:
+                return super().fromtarfile(archive)
+            except (errors.InvalidHeaderError, errors.TruncatedHeaderError) as error:
+                raise tarfile.ReadError(str(error)) from error
+            except errors.EmptyHeaderError:
+                if archive.offset:  # some programs write no end, so it cannot be an error
+                    import logging  # late: it is slow to import
+
+                    logging.getLogger(__name__).warning(
+                        "%s has no mark at its end: if it was cut off, files are missing", path
+                    )
+                raise
+
+    with tarfile.open(fileobj=source, mode="r|", tarinfo=_TarMember) as archive:
+        for member in archive:
+            if member.isreg() and _is_data_file(member.name):
+                yield member.name, archive.extractfile(member)
+
+
+def _is_data_file(name: str) -> bool:
+    """Skip files that macOS adds to archives, with icons and the like."""
+    return not name.startswith("__MACOSX/") and not name.rpartition("/")[2].startswith("._")
+
+
+ARCHIVE_READERS: dict[str, Callable[[Any, str], Iterator[tuple[str, Any]]]] = {
+    "zip": _zip_members,
+    "tar": _tar_members,
+}

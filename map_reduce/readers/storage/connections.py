@@ -1,0 +1,132 @@
+"""Keeps the connections to remote stores, and limits the time of each request on them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from map_reduce.messages.work import Storage
+from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage.file_systems import file_system_class, open_file_system
+from map_reduce.readers.storage.hdfs import SCHEMES, as_builtin_error
+from map_reduce.util.redaction import WEB_SCHEMES
+
+T = TypeVar("T")
+
+
+def decode_options(storage: Storage) -> dict[str, Any]:
+    """Return the user's ``storage_options``."""
+    options: dict[str, Any] = msgspec.json.decode(storage.options) if storage.options else {}
+    return options
+
+
+class PendingRequest(Generic[T]):
+    """A request that was sent to a store, and whose answer can be awaited.
+
+    Args:
+        seconds: the time limit for its answer; by default time_limits.ANSWER_S_MAX.
+        progress: whenever this returns something else, the time begins again.
+    """
+
+    def __init__(
+        self, future: Future[T], seconds: float = 0, progress: Callable[[], object] = bool
+    ) -> None:
+        self.cancel = future.cancel
+        self._answer = future
+        self._seconds = seconds or time_limits.ANSWER_S_MAX
+        self._progress = progress
+        self._seen = progress()
+        self._until_s = time.monotonic() + self._seconds
+
+    def wait(self) -> T:
+        """Return the answer. Raises TimeoutError, and what the store's library raises."""
+        while not wait([self._answer], max(0, self._until_s - time.monotonic())).done:
+            if (now := self._progress()) == self._seen:
+                self.cancel()
+                raise TimeoutError
+            self._seen, self._until_s = now, time.monotonic() + self._seconds
+        return self._answer.result()
+
+
+class StoreConnections:
+    """The file systems of fsspec that are connected to one store.
+
+    Those with coroutines need only one. Others may wait for a server forever, and may not be safe
+    for threads. So each of their calls has a thread and a file system of its own, which are left
+    behind if there is no answer in time.
+    """
+
+    def __init__(self, connect: Callable[[], Any]) -> None:
+        self._connect = connect
+        self._idle: deque[Any] = deque()
+        self.first = PendingRequest(self.call(lambda files: files)).wait()
+
+    def call(self, use: Callable[[Any], T]) -> Future[T]:
+        """Call ``use`` with a file system that nothing else uses now."""
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                try:
+                    files = self._idle.pop()
+                except IndexError:
+                    files = self._connect()
+                result = use(files)
+                self._idle.append(files)  # after an error its connection may be useless
+                future.set_result(result)
+            except BaseException as error:  # noqa: BLE001  raised by wait()
+                future.set_exception(as_builtin_error(error))
+
+        threading.Thread(target=run, name="map-reduce-store", daemon=True).start()
+        return future
+
+
+def connections_for(scheme: str, address: str, storage: Storage) -> StoreConnections:
+    """Return the connections to the store of an address; they are kept for the next call."""
+    file_system_type = file_system_class(scheme)
+    options = {**file_system_type._get_kwargs_from_urls(address), **decode_options(storage)}
+    environment_hash = hash(frozenset(os.environ.items()))
+    return _cached_connections(scheme, msgspec.json.encode(options), os.getpid(), environment_hash)
+
+
+@functools.lru_cache(maxsize=8)
+def _cached_connections(
+    scheme: str, encoded: bytes, process: int, environment_hash: int
+) -> StoreConnections:
+    """Connect to a store. The last two arguments are only keys of the cache: a forked process, or
+    one with a changed environment, gets new connections."""
+    return StoreConnections(functools.partial(connect_file_system, scheme, encoded))
+
+
+def connect_file_system(scheme: str, encoded: bytes) -> Any:
+    """Create a file system from its options as JSON, with our time limits."""
+    options = msgspec.json.decode(encoded)
+    if scheme in SCHEMES:
+        return open_file_system(
+            scheme, options, (time_limits.CONNECT_S_MAX, time_limits.ANSWER_S_MAX)
+        )
+    if scheme in WEB_SCHEMES:
+        import aiohttp
+
+        timeout = aiohttp.ClientTimeout(
+            None, sock_connect=time_limits.CONNECT_S_MAX, sock_read=time_limits.ANSWER_S_MAX
+        )
+        user_kwargs = options.get("client_kwargs", {})
+        options["client_kwargs"] = {"timeout": timeout, "auto_decompress": False, **user_kwargs}
+        options["headers"] = {"Accept-Encoding": "identity", **options.get("headers", {})}
+    return file_system_class(scheme)(**options, skip_instance_cache=True, use_listings_cache=False)
+
+
+def disconnect() -> None:
+    """Close the connections that are kept for the next file."""
+    _cached_connections.cache_clear()
+    file_system_class.cache_clear()

@@ -1,0 +1,91 @@
+"""Describes the current state of a file in a remote store.
+
+A file is identified by its size and its *mark*: a checksum of its ETag, or of similar data from its
+store. Both are recorded at submission, and compared after each read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from map_reduce.errors import InputError
+from map_reduce.messages.work import Storage, TextFormat
+from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.storage import s3
+from map_reduce.readers.storage.connections import decode_options
+from map_reduce.readers.storage.content_encoding import needs_decoding, parse_encodings
+from map_reduce.util.redaction import S3_SCHEMES
+
+_VERSION_FIELDS = ("ETag", "etag", "generation", "md5Hash", "Last-Modified", "LastModified")
+
+
+_TIME_FIELDS = (
+    "last_modified",
+    "mtime",
+    "modified",
+    "modificationTime",
+    "modification_time",
+    "updated",
+    "created",
+)
+
+
+class StoredFile(NamedTuple):
+    """The current state of a file at an address. ``size`` is None if the store does not know it.
+
+    ``error``: why it cannot be read, although a name or pattern matches it.
+    ``encodings``: its ``Content-Encoding``, as far as known. ``redirect``: where a web server has
+    sent the request. ``is_listed``: the address is from a listing, not from the user.
+    """
+
+    address: str
+    size: int | None
+    mark: int
+    in_ranges: bool = True
+    error: InputError | None = None
+    encodings: tuple[str, ...] = ()
+    redirect: str = ""
+    is_listed: bool = False
+
+    def is_encoded(self, format: TextFormat) -> bool:
+        """Whether it has to be fetched whole and decoded before it can be read in this format."""
+        return needs_decoding(self.encodings, self.address, is_text=kind_of(format).is_text)
+
+
+def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:
+    """Describe a file by the data of its store."""
+    if encodings := parse_encodings(info.get("contentEncoding")):
+        # Google Cloud Storage lists the compressed size, but sends all of the decoded file.
+        return StoredFile(
+            address, None, version_checksum(info), in_ranges=False, encodings=encodings
+        )
+    encodings = parse_encodings(info.get("ContentEncoding"))
+    return StoredFile(address, info["size"], version_checksum(info), encodings=encodings)
+
+
+def status_from_listing(address: str, info: Mapping[str, Any]) -> StoredFile:
+    """Describe an entry of :meth:`RemoteStore.listing`."""
+    return status_from_info(address, info)._replace(is_listed=True)
+
+
+def storage_for(file: StoredFile, storage: Storage) -> Storage:
+    """Add the options that this file needs to those of the user."""
+    is_s3 = file.address.partition("://")[0] in S3_SCHEMES
+    if not (is_s3 and file.is_listed and s3.VERSION_MARK in file.address):
+        return storage
+    options = {**decode_options(storage), s3.LITERAL_KEYS: True}
+    return Storage(storage.address, msgspec.json.encode(options).decode())
+
+
+def version_checksum(info: Mapping[str, Any]) -> int:
+    """Return the mark of a file, which changes with its contents; 0 if the store gives none."""
+    from hashlib import blake2b
+
+    for name in (*_VERSION_FIELDS, *_TIME_FIELDS):
+        if value := info.get(name):
+            version = str(value).removeprefix("W/").strip('"').encode("utf-8", "surrogatepass")
+            return int.from_bytes(blake2b(version, digest_size=7).digest(), "big")
+    return 0

@@ -1,0 +1,180 @@
+"""Reads a split of a remote file in ranges, so that many workers can share the file.
+
+The first range is small, because often only little is needed. The next ones grow as long as they
+arrive quickly, and each is requested while the previous one is used. If a split has many small
+files, the first ranges of the next files are prefetched.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.messages.work import FileText
+from map_reduce.readers.storage.connections import PendingRequest
+from map_reduce.readers.storage.remote import store_of
+from map_reduce.readers.storage.store_errors import vanished_error
+
+RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
+"""The size of a range: the first one, and the largest."""
+
+
+RANGE_GROWTH = 4
+"""The factor by which ranges grow or shrink."""
+
+
+QUICK_S, SLOW_S = 2.0, 8.0
+"""If a range arrives faster than this after its request, the next is larger; if slower, smaller."""
+
+
+PREFETCH_FILES = 8
+"""How many small files are fetched in advance while one is read."""
+
+_prefetched: dict[FileText, Future[StoreFile]] = {}
+
+
+class StoreFile:
+    """Like :class:`~map_reduce.readers.storage.local.OpenFile`, for a split's file at an address.
+
+    Attributes:
+        is_encoded: :meth:`check_unchanged` has found a ``Content-Encoding`` that has to be decoded.
+            The listings of S3 do not show it.
+    """
+
+    def __init__(self, split: FileText) -> None:
+        self._store = store_of(split.storage.address or split.path, split.storage)
+        self._split = split
+        self._position = split.start
+        self._data_start = split.start
+        self._data = b""
+        self._range_bytes = RANGE_BYTES_MIN
+        self._next_range: tuple[int, int, float, PendingRequest[bytes]] | None = None
+        self._unchecked = False
+        self.is_encoded = False
+
+    def read(self, size: int = -1, /) -> bytes:
+        """Read bytes, fewer only at the end of the split. Raises InputError."""
+        end = self._split.end
+        if size >= 0:
+            end = min(end, self._position + size)
+        pieces = []
+        while self._position < end:
+            at = self._position - self._data_start
+            if not 0 <= at < len(self._data):
+                self._advance()
+                at = 0
+            piece = self._data[at : at + end - self._position]
+            self._position += len(piece)
+            pieces.append(piece)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def _advance(self) -> None:
+        """Get the range that begins at the position, and perhaps request the next one."""
+        start = self._position
+        in_order = bool(self._data) and start == self._data_start + len(self._data)
+        if not in_order:
+            self._range_bytes = RANGE_BYTES_MIN
+        end, since_s, pending = (
+            min(start + self._range_bytes, self._split.end),
+            time.monotonic(),
+            None,
+        )
+        if self._next_range is not None and self._next_range[0] == start:
+            _, end, since_s, pending = self._next_range
+        elif self._next_range is not None:
+            self._next_range[3].cancel()
+        self._next_range = None
+        self._data, self._data_start = self._fetch(start, end, pending), start
+        now_s = time.monotonic()
+        if now_s - since_s < QUICK_S:
+            self._range_bytes = min(RANGE_GROWTH * self._range_bytes, RANGE_BYTES_MAX)
+        elif now_s - since_s > SLOW_S:
+            self._range_bytes = max(self._range_bytes // RANGE_GROWTH, RANGE_BYTES_MIN)
+        if in_order and end < self._split.end:
+            next_end = min(end + self._range_bytes, self._split.end)
+            self._next_range = end, next_end, now_s, self._store.range(end, next_end, self._split)
+
+    def _fetch(self, start: int, end: int, pending: PendingRequest[bytes] | None = None) -> bytes:
+        def check(data: bytes) -> None:
+            if len(data) != end - start:
+                raise ConnectionError(f"the server sent {len(data)} bytes instead of {end - start}")
+
+        self._unchecked = True
+        try:
+            return self._store.retry(
+                lambda: self._store.range(start, end, self._split), pending, check
+            )
+        except InputMissingError:
+            raise vanished_error(self._split.path) from None
+        except InputUnreadableError:
+            self._store.check(self._split)  # these bytes may no longer exist
+            raise
+
+    def seek(self, position: int, /) -> int:
+        self._position = position
+        return position
+
+    def read_at(self, offset: int, size: int) -> bytes:
+        """See :class:`OpenFile`. Fetches exactly these bytes unless they are in memory."""
+        end = min(offset + size, self._split.file_size)
+        if self._data_start <= offset and end <= self._data_start + len(self._data):
+            return self._data[offset - self._data_start : end - self._data_start]
+        return self._fetch(offset, end) if end > offset else b""
+
+    def check_unchanged(self, split: FileText) -> None:
+        """See :class:`OpenFile`. Reads the beginning first, so that a small file needs few
+        requests."""
+        if not self._data and split.end > split.start:
+            self.read(1)
+            self.seek(split.start)
+        if self._unchecked:
+            status = self._store.check(split)
+            self.is_encoded = status is not None and status.is_encoded(split.format)
+            self._unchecked = False
+
+    def close(self) -> None:
+        """Drop all data and requests. Only the connections to the store stay open."""
+        self._data = b""
+        if self._next_range is not None:
+            self._next_range[3].cancel()
+            self._next_range = None
+
+    def __enter__(self) -> StoreFile:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+def prefetch(splits: Iterable[FileText]) -> Iterator[FileText]:
+    """Yield the same splits, while the beginnings of the next files are fetched: for small files,
+    the request takes most of the time."""
+    waiting: deque[FileText] = deque()
+    with ThreadPoolExecutor(PREFETCH_FILES, "map-reduce-ahead") as threads:
+        try:
+            for split in splits:
+                _prefetched[split] = threads.submit(_open_and_check, split)
+                waiting.append(split)
+                if len(waiting) > PREFETCH_FILES:
+                    yield waiting.popleft()
+            while waiting:
+                yield waiting.popleft()
+        finally:
+            for split in waiting:
+                if (future := _prefetched.pop(split, None)) is not None:
+                    future.cancel()
+
+
+def _open_and_check(split: FileText) -> StoreFile:
+    file = StoreFile(split)
+    file.check_unchanged(split)
+    return file
+
+
+def open_remote_file(split: FileText) -> StoreFile:
+    """Open a file at an address. If it was prefetched, this raises the InputError of that."""
+    future = _prefetched.pop(split, None)
+    return StoreFile(split) if future is None else future.result()

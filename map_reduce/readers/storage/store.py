@@ -1,0 +1,215 @@
+"""Sends requests about one address to its store, through fsspec.
+
+Requests that fail for a transient reason are repeated a few times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from map_reduce.errors import InputError, InputMissingError
+from map_reduce.messages.work import FileText, Storage
+from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage.connections import PendingRequest, StoreConnections
+from map_reduce.readers.storage.file_status import StoredFile, status_from_info
+from map_reduce.readers.storage.local import changed_error
+from map_reduce.readers.storage.store_errors import (
+    FolderError,
+    explained,
+    is_permanent,
+    is_refused,
+    is_timeout,
+    is_transient_error,
+    read_error,
+    vanished_error,
+)
+from map_reduce.util.redaction import S3_SCHEMES, redact_address
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+OBJECT_STORES = (*S3_SCHEMES, "gs", "gcs")
+
+
+class RemoteStore:
+    """The client of a store for one address. :class:`WebStore` overrides the access to files.
+
+    ``fails_fast``: give up early if no server answers there, since the address may be wrong.
+    """
+
+    def __init__(self, connections: StoreConnections, address: str, storage: Storage) -> None:
+        self.files = connections.first
+        self.address = address
+        self.storage = storage
+        self.path = str(self.files._strip_protocol(address))
+        self.fails_fast = False
+        self._scheme = address.partition("://")[0]
+        self.retries_itself = self._has_coroutines = getattr(self.files, "async_impl", False)
+        self._connections = connections
+
+    def ask(
+        self,
+        method: str,
+        *args: Any,
+        seconds: float = 0,
+        progress: Callable[[], object] = bool,
+        **keywords: Any,
+    ) -> PendingRequest[Any]:
+        """Call a method of the file system. For the time limit see :class:`PendingRequest`."""
+        if self._has_coroutines:
+            response = self.run(getattr(self.files, f"_{method}")(*args, **keywords))
+        else:
+            response = self._connections.call(
+                lambda files: getattr(files, method)(*args, **keywords)
+            )
+        return PendingRequest(response, seconds, progress)
+
+    def run(self, response: Coroutine[Any, Any, T]) -> Future[T]:
+        return asyncio.run_coroutine_threadsafe(response, self.files.loop)
+
+    def retry(
+        self,
+        send: Callable[[], PendingRequest[T]],
+        pending: PendingRequest[T] | None = None,
+        check: Callable[[T], object] = bool,
+        address: str = "",
+    ) -> T:
+        """Wait for an answer, and repeat the request if that can help.
+
+        Args:
+            pending: a request already sent.
+            check: is called with the answer, and raises an error if the answer is wrong.
+            address: what is requested, if it is not the store's own address.
+
+        Raises:
+            InputMissingError, InputUnreadableError: there is no such file, or it cannot be read.
+        """
+        start_s, address = time.monotonic(), address or self.address
+        pauses_s = (*time_limits.PAUSES_S[: 1 if self.retries_itself else None], None)
+        for tries, pause_s in enumerate(pauses_s, 1):
+            try:
+                response = (pending or send()).wait()
+                check(response)
+                return response
+            except (InputError, MemoryError):
+                raise
+            except Exception as error:  # noqa: BLE001  each store has its own kinds
+                last_error = error
+            pending = None
+            is_overdue = time.monotonic() - start_s > time_limits.TRIES_S_MAX
+            is_absent = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
+            if (
+                pause_s is None
+                or is_overdue
+                or (self.fails_fast and is_absent)
+                or is_permanent(last_error)
+            ):
+                break
+            log.info(
+                "requesting %s again: %s",
+                redact_address(address),
+                explained(last_error, self.storage, address),
+            )
+            time.sleep(pause_s)
+        raise read_error(address, last_error, self.storage, tries)
+
+    def listing(
+        self, folder: str, prefix: str | None = None, address: str = ""
+    ) -> list[Mapping[str, Any]]:
+        """Return the entries of a folder. Raises as :meth:`retry`.
+
+        Args:
+            prefix: lets an object store list, in one pass, the files at all depths whose paths in
+                the folder begin with this text.
+            address: of the folder, for errors; by default the store's own.
+        """
+        from fsspec import AbstractFileSystem
+
+        method = "find" if prefix is not None and self._scheme in OBJECT_STORES else "ls"
+        keywords: dict[str, Any] = {"prefix": prefix} if prefix and method == "find" else {}
+        if not self._has_coroutines and type(self.files).ls is AbstractFileSystem.ls:
+            method, folder = "glob", self.path  # it can match patterns, but not list folders
+        entries = self.retry(
+            lambda: self.ask(
+                method, folder or "/", detail=True, seconds=time_limits.LIST_S_MAX, **keywords
+            ),
+            address=address,
+        )
+        return list(entries.values() if isinstance(entries, Mapping) else entries)
+
+    def is_folder(self, path: str) -> bool:
+        """Whether there are files below this path. Raises as :meth:`retry`."""
+        info = self.retry(lambda: self.ask("info", path))
+        if info["type"] == "directory" or self._scheme not in OBJECT_STORES:
+            return bool(info["type"] == "directory")
+        return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path, prefix=""))
+
+    def check_not_folder(self) -> None:
+        """Raise FolderError if the key at this address only marks a folder of the same name."""
+        if self._scheme not in OBJECT_STORES:
+            return
+        try:
+            is_folder = self.is_folder(self.path)
+        except InputError as error:
+            if is_transient_error(error):
+                raise
+            return  # the user can read this key, but cannot list the bucket
+        if is_folder:
+            raise self._folder_error()
+
+    def _folder_error(self) -> FolderError:
+        folder = redact_address(self.address).rstrip("/")
+        return FolderError(
+            f"{folder!r} is a folder; for the files in it pass '{folder}/*', or '{folder}/**' "
+            "to include subfolders"
+        )
+
+    def head(self, size: int) -> bytes:
+        """Return the first bytes of the file. Raises as :meth:`retry`."""
+        data: bytes = self.retry(lambda: self.ask("cat_file", self.path, start=0, end=size))
+        return data
+
+    def stat(self) -> StoredFile | None:
+        """Return the file at the address itself, or None if there is none."""
+        method = "object_info" if self._scheme in S3_SCHEMES else "info"
+        try:
+            info = self.retry(lambda: self.ask(method, self.path))
+        except InputMissingError:
+            return None
+        if info["type"] == "directory":
+            raise self._folder_error()
+        return status_from_info(self.address, info)
+
+    def download(self, path: str) -> tuple[str, ...]:
+        """Write the whole file to a local path, and return its ``Content-Encoding``."""
+        size = functools.partial(os.path.getsize, path)
+        self.retry(lambda: self.ask("get_file", self.path, path, progress=size))
+        status = self.stat()
+        return status.encodings if status else ()
+
+    def is_pattern(self) -> bool:
+        return any(sign in self.path for sign in "*?[")
+
+    def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
+        return self.ask("cat_file", self.path, start=start, end=end)
+
+    def check(self, split: FileText) -> StoredFile | None:
+        """Return the file's current state. Raises InputChangedError if it has changed since it
+        was cut."""
+        status = self.stat()
+        if status is None:
+            raise vanished_error(split.path)
+        if status.size != split.file_size:
+            raise changed_error(split.path, f"it had {split.file_size} bytes and has {status.size}")
+        if status.mark != split.ending:
+            raise changed_error(split.path, "it was rewritten")
+        return status

@@ -1,0 +1,138 @@
+"""Translates the errors of remote stores into those of this library.
+
+Addresses and options can contain credentials. So all messages go through
+:mod:`map_reduce.util.redaction`, and errors are raised without fsspec's errors as their cause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from map_reduce.errors import InputError, InputMissingError, InputUnreadableError, shortened
+from map_reduce.messages.work import Storage
+from map_reduce.readers.storage import s3, time_limits
+from map_reduce.readers.storage.connections import decode_options
+from map_reduce.readers.storage.hdfs import plain_message
+from map_reduce.util.redaction import redact_address, redact_store_error
+
+_PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
+"""The user's options that can be shown."""
+
+
+_REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
+
+
+def explained(error: BaseException, storage: Storage, address: str = "") -> str:
+    """Return the text of a store's error, without secrets."""
+    if is_timeout(error):
+        return f"no answer within {time_limits.ANSWER_S_MAX:g} s"
+    if type(error).__name__ == "TooManyRedirects":
+        return "too many redirects"
+    text = " ".join(plain_message(error).split()) or type(error).__name__
+    if "Max retries exceeded" in text and (reason := _REASON.search(text)):  # from requests
+        return reason[0]
+    return shortened(redact_store_error(text, address, _secrets(decode_options(storage))), 300)
+
+
+def _secrets(options: Any) -> Iterator[str]:
+    if isinstance(options, str):
+        yield options
+        yield options.rpartition(" ")[2]  # the token in a header such as "Bearer …"
+    elif isinstance(options, Mapping):
+        for name, value in options.items():
+            if name not in _PUBLIC_OPTIONS:
+                yield from _secrets(value)
+    elif isinstance(options, list):
+        for value in options:
+            yield from _secrets(value)
+
+
+class FolderError(InputUnreadableError):
+    """The address is that of a folder."""
+
+
+def _http_status(error: BaseException) -> Any:
+    """Return the status of a web server's answer."""
+    return getattr(error, "status", getattr(getattr(error, "response", 0), "status_code", None))
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Whether the store did not answer in time. Each library has its own class for that."""
+    return isinstance(error, asyncio.TimeoutError | TimeoutError) or "ReadTimeout" in repr(
+        type(error)
+    )
+
+
+def is_refused(error: BaseException) -> bool:
+    """Whether no server listens at the address."""
+    return getattr(error, "errno", 0) == errno.ECONNREFUSED or "Connection refused" in str(error)
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Whether repeating the request would be useless."""
+    status = _http_status(error)
+    if type(status) is int and 400 <= status < 500:
+        return status not in (408, 425, 429)
+    kinds = FileNotFoundError | PermissionError | IsADirectoryError | NotADirectoryError
+    return (
+        isinstance(error, kinds | ImportError | TypeError | ValueError | NotImplementedError)
+        or getattr(error, "errno", None) == errno.EINVAL
+        or re.search("Credential|Redirect", type(error).__name__) is not None
+    )
+
+
+def vanished_error(path: str) -> InputMissingError:
+    """Return the error for a file that was deleted after the job was submitted."""
+    return InputMissingError(f"there is no file {path}, but it existed when the job was submitted")
+
+
+def read_error(address: str, error: BaseException, storage: Storage, tries: int) -> InputError:
+    """Return the error for a file that cannot be read."""
+    name, status = redact_address(address), _http_status(error)
+    reason = explained(error, storage, address)
+    if isinstance(error, FileNotFoundError) or status in (404, 410):
+        return InputMissingError(f"no file {name!r}")
+    if s3.is_archived(error):
+        return InputUnreadableError(
+            f"{name!r} is archived, for example in Glacier. Restore it first, as with aws s3api "
+            "restore-object, or pass a pattern that does not match it"
+        )
+    denied = isinstance(error, PermissionError) or status in (401, 403)
+    if denied or "Credential" in type(error).__name__:
+        if address.startswith("hdfs:"):
+            advice = "Run kinit, or set HADOOP_USER_NAME, here and on every node"
+        else:
+            advice = (
+                f"Pass credentials, as in Files({name!r}, storage_options={{…}}), or set them in "
+                "the environment or the configuration of every node"
+            )
+        if name[:2] == "s3":
+            advice += (
+                "; for public data pass storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
+            )
+        return InputUnreadableError(f"no access to {name!r}: {reason}. {advice}")
+    if is_permanent(error):
+        return InputUnreadableError(
+            f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
+        )
+    several = ", after several tries" if tries > 1 else ""
+    return transient_error(
+        f"cannot read {name!r}{several}: {reason}. Check the server, then submit the job again",
+        reason,
+    )
+
+
+def transient_error(message: str, reason: str = "the store did not answer in full") -> InputError:
+    """Return the error for a transient failure. Its cause lets another node try."""
+    error = InputUnreadableError(message)
+    error.__cause__ = OSError(errno.EIO, reason)
+    return error
+
+
+def is_transient_error(error: InputError) -> bool:
+    """Whether the error is from :func:`transient_error`, so it says nothing about the file."""
+    return isinstance(error.__cause__, OSError)

@@ -1,0 +1,99 @@
+"""Small adapters that give a stream of bytes the behaviour that its reader needs."""
+
+from __future__ import annotations
+
+from typing import Any, BinaryIO, Protocol
+
+SMALL_READ_BYTES = 256
+
+
+class Stream(Protocol):
+    """A source of bytes. It returns fewer than ``size`` only at the end."""
+
+    def read(self, size: int = -1, /) -> bytes: ...
+
+
+class DeferredErrorStream:
+    """A stream that returns what it has read before an error, and raises it at the next call.
+
+    Python's own streams drop these bytes.
+    """
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._damage: Exception | None = None
+
+    def read(self, size: int = -1, /) -> bytes:
+        if self._damage is not None:
+            raise self._damage
+        if size < 0:
+            everything: bytes = self._stream.read()
+            return everything
+        pieces = []
+        try:
+            while size and (piece := self._stream.read1(size)):
+                pieces.append(piece)
+                size -= len(piece)
+        except Exception as error:
+            if not pieces:
+                raise
+            self._damage = error
+        return b"".join(pieces)
+
+
+class SmallReadStream:
+    """A stream that returns little at a time: what is unpacked in one step with damaged bytes is
+    lost."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+
+    def read(self, size: int = -1, /) -> bytes:
+        return self._stream.read(min(size, SMALL_READ_BYTES) if size >= 0 else SMALL_READ_BYTES)
+
+
+class ReadIntoStream:
+    """A stream with ``readinto``, which some readers need."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+
+    def read(self, size: int = -1, /) -> bytes:
+        return self._stream.read(size)
+
+    def readinto(self, buffer: Any, /) -> int:
+        data = self._stream.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+
+class PipeStream:
+    """A source that can be read only once, with the number of bytes read."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._position = 0
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = self._file.read(size)
+        self._position += len(data)
+        return data
+
+    def tell(self) -> int:
+        return self._position
+
+
+class PushbackStream:
+    """A stream with the bytes that were already read from it put back in front."""
+
+    def __init__(self, first: bytes, stream: Stream) -> None:
+        self._first = first
+        self._stream = stream
+
+    def read(self, size: int = -1, /) -> bytes:
+        if not self._first:
+            return self._stream.read(size)
+        if size < 0:
+            size = len(self._first)
+        data, self._first = self._first[:size], self._first[size:]
+        return data

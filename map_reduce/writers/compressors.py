@@ -1,0 +1,41 @@
+"""Creates the compressors for files of results."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from map_reduce.errors import ConfigError
+
+
+class Compressor(Protocol):
+    """Compresses data piece by piece."""
+
+    def compress(self, data: bytes, /) -> bytes: ...
+
+    def flush(self) -> bytes: ...
+
+
+def packer(packing: str) -> Compressor:
+    """Return a compressor for one of :data:`PACKINGS`. Raises ConfigError if it is not
+    installed."""
+    if packing == "gz":
+        import zlib
+
+        return zlib.compressobj(wbits=16 + zlib.MAX_WBITS)
+    try:
+        compressor: Compressor = zstd().ZstdCompressor()
+    except ImportError:
+        raise ConfigError(
+            "to save results compressed with Zstandard, run pip install 'map-reduce[zstd]' here "
+            "and on every node; gz needs nothing"
+        ) from None
+    return compressor
+
+
+def zstd() -> Any:
+    """Return the module for Zstandard. Raises ImportError if there is none."""
+    try:
+        from compression import zstd  # type: ignore[import-not-found]  # since Python 3.14
+    except ImportError:
+        from backports import zstd
+    return zstd

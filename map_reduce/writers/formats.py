@@ -1,0 +1,59 @@
+"""Names the formats in which results can be saved."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened
+from map_reduce.writers.compressors import packer
+
+TEXT_FORMATS = ("jsonl", "text", "csv", "csv-raw", "lines")
+"""The formats that are text."""
+
+
+BY_TASKS = (*TEXT_FORMATS, "parquet")
+"""The formats in which reduce tasks can write their results."""
+
+
+FORMATS = (*BY_TASKS, "pickle")
+"""All formats. Only the client writes pickles."""
+
+
+COMPRESSIONS = ("gz", "zst")
+"""Suffixes for compressed formats, as in ``csv.gz``."""
+
+
+def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
+    """Raise ConfigError if this is not one of these formats, compressed or not."""
+    base, dot, packing = str(format).partition(".")
+    if base not in allowed or (dot and packing not in COMPRESSIONS):
+        hint = did_you_mean(base, allowed) if base not in allowed else ""
+        packed = " or ".join(f"{allowed[0]}.{packing}" for packing in COMPRESSIONS)
+        raise ConfigError(
+            f"results can be saved as {', '.join(allowed)}, or compressed, as {packed}, not as "
+            f"{format!r}{hint}"
+        )
+    if packing:
+        if base == "parquet":
+            raise ConfigError("Parquet files are already compressed: save results as 'parquet'")
+        packer(packing)
+    if base == "parquet":
+        from importlib.util import find_spec  # late: few jobs need it
+
+        if find_spec("pyarrow") is None:
+            raise ConfigError("to save Parquet files, run pip install 'map-reduce[parquet]'")
+
+
+def split_format(format: str) -> tuple[str, str]:
+    """Return one of :data:`FORMATS`, and one of :data:`COMPRESSIONS` or ""."""
+    base, _, packing = format.partition(".")
+    return base, packing
+
+
+def unfit(target: str, key: Any, value: Any, reason: str) -> OutputError:
+    """Return the error for a result that cannot be written in a format."""
+    result = shortened(f"{key!r}: {value!r}")
+    return OutputError(
+        f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
+        'from reduce, or save the results in another format; "pickle" accepts nearly any type'
+    )

@@ -1,0 +1,62 @@
+"""Converts a table of Arrow to a data frame of pandas without changing a value."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import types
+
+_WHOLE_FLOATS = 1 << 53
+
+
+def to_pandas(table: Any) -> Any:
+    """Return a table as a data frame, with pyarrow's usual types wherever these are exact."""
+    import pandas
+
+    exact_columns = {}
+    for at, (name, column) in enumerate(zip(table.column_names, table.columns, strict=True)):
+        if all(map(_is_exact_in_pandas, column.chunks)):
+            continue
+        dtype = object
+        if types.is_integer(column.type):
+            dtype = pandas.UInt64Dtype() if types.is_uint64(column.type) else pandas.Int64Dtype()
+        exact_columns[name] = pandas.Series(column.to_pylist(), dtype=dtype)
+        table = table.set_column(at, name, pa.nulls(table.num_rows))
+    frame = table.to_pandas()
+    for name, series in exact_columns.items():
+        frame[name] = series
+    return frame
+
+
+def _is_exact_in_pandas(array: Any) -> bool:
+    is_nested = types.is_nested(array.type)
+    for leaf in _leaves(array):
+        kind = leaf.type
+        if isinstance(kind, pa.BaseExtensionType):  # a UUID would be bytes
+            return False
+        if types.is_integer(kind) and leaf.null_count and not _fits_floats(leaf):
+            return False
+        is_time = types.is_timestamp(kind) or types.is_duration(kind)
+        if is_nested and is_time and (kind.unit == "ns" or getattr(kind, "tz", None)):
+            return False  # it would be an int, or lose its zone
+    return True
+
+
+def _leaves(array: Any) -> Iterator[Any]:
+    """Yield the arrays of single values inside lists and structs."""
+    if types.is_struct(array.type):
+        for child in array.flatten():
+            yield from _leaves(child)
+    elif types.is_list(array.type):
+        yield from _leaves(array.flatten())
+    else:
+        yield array
+
+
+def _fits_floats(integers: Any) -> bool:
+    from pyarrow import compute
+
+    extremes = compute.min_max(integers).as_py().values()
+    return all(abs(number or 0) <= _WHOLE_FLOATS for number in extremes)

@@ -1,0 +1,150 @@
+"""Writes results as Parquet files.
+
+The type of a column is only known after all results were read. So a file is written with the
+columns of its first results, and written again if later results have other columns. In the end
+all files of a folder get the same columns, as readers expect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from map_reduce.errors import OutputError, shortened
+from map_reduce.writers.arrow import pyarrow, table_of
+
+GROUP_ROWS_MIN = 1 << 17
+"""Rows in a group, which are read together, if the file has enough."""
+
+
+def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
+    """Write a file of results.
+
+    Args:
+        tables: returns the results as tables, some rows at a time; can be called several times.
+
+    Raises:
+        OutputError: the results have no common columns.
+        OSError: the file cannot be written.
+    """
+    remaining = iter(tables())
+    first = next(remaining, None)
+    if first is None:
+        first = table_of([], [])
+    if not _write(path, chain((first,), remaining), first.schema):
+        schema = _unify_schemas({table.schema for table in tables()})
+        _write(path, (_cast_table(table, schema) for table in tables()), schema)
+
+
+def align(paths: Sequence[Path]) -> None:
+    """Give all these files the same columns. Raises as :func:`write_parquet`."""
+    pyarrow()
+    from pyarrow import parquet
+
+    schemas = {path: parquet.read_schema(path) for path in paths}
+    filled = {
+        file_schema for path, file_schema in schemas.items() if parquet.read_metadata(path).num_rows
+    }
+    schema = _unify_schemas(filled or {*schemas.values()}) if schemas else None
+    for path, file_schema in schemas.items():
+        if file_schema == schema:
+            continue
+        temporary = path.with_name(f".{path.name}.parquet.unfinished")
+        try:
+            with parquet.ParquetFile(path) as file:
+                _write(temporary, (_cast_table(table, schema) for table in _groups(file)), schema)
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+
+def _groups(file: Any) -> Iterable[Any]:
+    return map(file.read_row_group, range(file.num_row_groups))
+
+
+def _unify_schemas(schemas: set[Any]) -> Any:
+    """Return columns for all results."""
+    pa = pyarrow()
+    from map_reduce.writers.arrow_arrays import prefer_decimals
+
+    unify = partial(pa.unify_schemas, promote_options="permissive")
+    ordered = prefer_decimals(sorted(schemas, key=str))
+    try:
+        return unify(ordered)
+    except pa.ArrowException as error:
+        for name in dict.fromkeys(name for schema in ordered for name in schema.names):
+            try:
+                unify(
+                    [
+                        pa.schema([file_schema.field(name)])
+                        for file_schema in ordered
+                        if name in file_schema.names
+                    ]
+                )
+            except pa.ArrowException as column_error:
+                raise _schema_error(name, column_error) from error
+        raise
+
+
+def _schema_error(name: str, error: Exception) -> OutputError:
+    return OutputError(
+        f"the results do not fit in common columns: column {name!r} cannot hold all of its values "
+        f"({shortened(str(error), 200)}). Return values of one type from reduce, or save the "
+        "results in another format"
+    )
+
+
+def _open_writer(path: Path, schema: Any) -> Any:
+    """Open a Parquet file. Raises OutputError if Parquet lacks the type of a column."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    try:
+        return parquet.ParquetWriter(path, schema)
+    except pa.ArrowNotImplementedError as error:
+        for field in schema:
+            try:
+                parquet.ParquetWriter(pa.BufferOutputStream(), pa.schema([field])).close()
+            except pa.ArrowNotImplementedError as column_error:
+                raise _schema_error(field.name, column_error) from error
+        raise
+
+
+def _write(path: Path, tables: Iterable[Any], schema: Any) -> bool:
+    """Write the tables; return False at the first one with other columns: the file is then
+    incomplete."""
+    import pyarrow as pa
+
+    with _open_writer(path, schema) as file:
+        pending: list[Any] = []
+        for table in tables:
+            if table.schema != schema:
+                return False
+            pending.append(table)
+            if sum(table.num_rows for table in pending) >= GROUP_ROWS_MIN:
+                file.write_table(pa.concat_tables(pending))
+                pending.clear()
+        if pending:
+            file.write_table(pa.concat_tables(pending))
+    return True
+
+
+def _cast_table(table: Any, schema: Any) -> Any:
+    """Return the table with all columns of the schema; missing ones are null."""
+    import pyarrow as pa
+
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
+
+    columns = []
+    for field in schema:
+        if field.name not in table.column_names:
+            columns.append(pa.nulls(table.num_rows, field.type))
+            continue
+        try:
+            columns.append(exact_cast(table[field.name], field.type))
+        except CONVERSION_ERRORS as error:
+            raise _schema_error(field.name, error) from error
+    return pa.table(columns, schema=schema)

@@ -1,0 +1,52 @@
+"""Helpers that cut files into splits and read their records, as a job does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.kinds import read_input
+from map_reduce.execution.batches import batches_of
+from map_reduce.job import Files
+from map_reduce.messages import BlockRef, BlockText, Split
+from map_reduce.readers import split_reader
+
+
+def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None:
+    """Make splits and reads so small that small files are cut."""
+    for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
+        patch.setattr(file_splits, name, split_bytes)
+    patch.setattr(file_splits, "READ_BYTES", read_bytes)
+    patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
+
+
+def records_of(splits: Any, **how: Any) -> Iterator[tuple[int, Any]]:
+    for split, block in splits:
+        for batch in batches_of(split, block, **how):
+            yield from zip(batch.keys, batch.values, strict=True)
+
+
+def blocks(files: Any, folder: Path) -> Iterator[tuple[Split, Path]]:
+    for number, block in enumerate(file_blocks(files, 2)):
+        path = folder / f"block{number}"
+        path.write_bytes(block.data)
+        ref = BlockRef(path.name, len(block.data), b"")
+        yield BlockText(ref, block.path, block.start, block.first_line, block.format), path
+
+
+def records(files: Files, folder: Path) -> list[tuple[int, Any]]:
+    """Return the records of files, and check that splits of files and blocks give the same."""
+    source: Any = read_input(files)
+    found = list(records_of((split, None) for split in file_plan(source, 2).splits))
+    assert list(records_of(blocks(source, folder))) == found
+    return found
+
+
+def line_records(path: Path, **options: Any) -> list[tuple[int, Any]]:
+    """Return the numbered lines of a file, as :func:`records` does."""
+    return records(Files(path, **options), path.parent)
