@@ -9,17 +9,14 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.serve import serve
 
-# Each command imports its modules when it runs, so `map-reduce --help` is quick.
-
 
 def run_node(options: argparse.Namespace) -> int:
     """Run one node until it is stopped. Flags override the settings of the environment."""
-
     names = (
         *("host", "port", "certs_folder", "slots", "data_folder"),
         *("history_jobs_max", "history_days_max", "metrics_address"),
     )
-    overrides = {n: getattr(options, n) for n in names if getattr(options, n) is not None}
+    overrides = {name: value for name in names if (value := getattr(options, name)) is not None}
     serve(
         ClusterConfig.from_environment(),
         dataclasses.replace(NodeConfig.from_environment(), **overrides),

@@ -43,7 +43,6 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
         ClusterError: the ring is not whole after 90 s; the message says why.
         ConfigError: the certificates or an address cannot be used.
     """
-
     entries = [Address.parse(text) for text in addresses]
     identity = credentials(certs)
     until_s = time.monotonic() + (COMPLETE_S_MAX if nodes else 0.0)

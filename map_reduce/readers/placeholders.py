@@ -24,7 +24,7 @@ _OPERATIONS = (
 )
 
 
-class Placeholder:
+class CellPlaceholder:
     """Raises an error on any use but ``repr``, ``isinstance``, copying and pickling."""
 
     __slots__ = ("_arguments", "_column", "_kind")
@@ -51,15 +51,15 @@ class Placeholder:
         raise NotImplementedError
 
 
-def _refuse(placeholder: Placeholder, *operands: Any) -> NoReturn:
+def _refuse(placeholder: CellPlaceholder, *operands: Any) -> NoReturn:
     raise placeholder._error()
 
 
 for _operation in _OPERATIONS.split():
-    setattr(Placeholder, f"__{_operation}__", _refuse)
+    setattr(CellPlaceholder, f"__{_operation}__", _refuse)
 
 
-class InvalidTime(Placeholder):
+class InvalidTime(CellPlaceholder):
     """A time of day that has nanoseconds or lies outside a day."""
 
     __slots__ = ()
@@ -75,7 +75,7 @@ class InvalidTime(Placeholder):
         return InvalidTime, (self._column, time, *self._arguments)
 
 
-class PandasValue(Placeholder):
+class PandasValue(CellPlaceholder):
     """A value of a class of pandas. It becomes that value if it is unpickled where pandas is.
 
     The last argument of a timestamp or duration is its value rounded down to microseconds.

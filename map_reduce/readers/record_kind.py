@@ -15,7 +15,9 @@ split were read up to their end."""
 
 
 class RecordKind:
-    """The reader of one kind of record. This base class reads lines; subclasses override what differs.
+    """The reader of one kind of record.
+
+    This base class reads lines; subclasses override what differs.
 
     Attributes:
         unit: what the numbers of records count, in words; "" if a file is one record, with its path
@@ -44,8 +46,8 @@ class RecordKind:
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        """Add what the first bytes show about the format, after :func:`detect_encoding` has found that the
-        text starts at ``start``. Also returns the byte and the line where the records begin."""
+        """Add what the first bytes show about the format, after :func:`detect_encoding` has found
+        that the text starts at ``start``. Also returns the byte and line of the first record."""
         return format, start, 0
 
     def unwrapped(

@@ -125,9 +125,6 @@ def test_maps_can_be_pickled_and_name_the_job(function):
     )
 
 
-# ------------------------------------------------------------------ on the command line
-
-
 def test_the_command_line_knows_them_by_name():
     assert load_function("words", "map") is maps.words
     assert load_function("fields(2, '\\t', number=3)", "map")(0, "a\tb\t7") == [("b", 7)]

@@ -129,9 +129,6 @@ def numbers(rows: list[dict[str, int]]) -> list[int]:
     return sorted(row["n"] for row in rows)
 
 
-# ---------------------------------------------------------------------- tables
-
-
 def test_a_table_has_files_with_any_ending(with_folders: Place) -> None:
     for number, name in enumerate(["a.parquet", "000000_0", "b.parq", "x=1/c.PARQUET"]):
         with_folders.put(f"t/{name}", table(number))
@@ -274,9 +271,6 @@ def test_a_pattern_of_tables_leaves_out_summaries(anywhere: Place) -> None:
     assert numbers(anywhere.read(Parquet, "*")) == [1]
 
 
-# ---------------------------------------------------------------------- patterns
-
-
 def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -> None:
     for name in ("a", "sub/b", ".tmp/c", "sub/.git/d", "_temporary/0/a"):
         anywhere.put(f"{name}.csv", f"name\n{name}\n".encode())
@@ -310,9 +304,6 @@ def test_a_pattern_at_the_top_of_another_file_system(tmp_path: Path) -> None:
         "a",
         "b",
     ]
-
-
-# ---------------------------------------------------------------------- S3
 
 
 def test_a_key_that_is_also_a_prefix(bucket: Place) -> None:
@@ -370,9 +361,6 @@ def test_the_old_scheme_s3n(bucket: Place) -> None:
     assert old.read(Files, "a.txt") == old.read(Files, "*.txt") == ["x"]
 
 
-# ---------------------------------------------------------------------- Content-Encoding
-
-
 def raw_deflate(data: bytes) -> bytes:
     return zlib.compress(data)[2:-4]
 
@@ -417,9 +405,6 @@ def test_content_that_cannot_be_decoded(web: ScriptedServer, encoding: str, prob
     web.answers["a"] = 200, zlib.compress(bytes(range(200)))[:50], {"Content-Encoding": encoding}
     with pytest.raises(InputUnreadableError, match=problem):
         values(WholeFiles(web.address("a"), binary=True))
-
-
-# ---------------------------------------------------------------------- web servers
 
 
 def test_status_416_does_not_mean_an_empty_file(web: ScriptedServer) -> None:

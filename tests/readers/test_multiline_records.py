@@ -134,9 +134,6 @@ def test_a_compiled_pattern_keeps_its_flags() -> None:
     assert TextRecords("a", begin=re.compile("from ", re.IGNORECASE)).begin == "(?i)from "
 
 
-# ---------------------------------------------------------------------- whole files
-
-
 @pytest.mark.parametrize("text", ["", "\n", "a\r\nb", "ü\n\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "iso2022_jp_2", "latin-1"])
 def test_a_file_is_a_record(tmp_path: Path, text: str, encoding: str) -> None:

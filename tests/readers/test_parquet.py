@@ -189,8 +189,6 @@ def test_folders_skip_temporary_files_and_refuse_delta_and_iceberg_tables(tmp_pa
         read_input(Parquet(tmp_path / "text"))
 
 
-# ---------------------------------------------------------------------- data frames
-
 ROWS = [{"city": "Rome", "n": 1.5, "day": DAY}, {"city": None, "n": None, "day": None}]
 
 

@@ -122,9 +122,6 @@ def records_of(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
     ]
 
 
-# ---------------------------------------------------------------------- what is read
-
-
 @pytest.mark.usefixtures("small")
 def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3Server) -> None:
     web.files["a.txt"] = TEXT
@@ -304,9 +301,6 @@ def test_a_memory_address_is_refused_with_advice() -> None:
         read_input("memory://a.txt")
 
 
-# ---------------------------------------------------------------------- poor servers
-
-
 @pytest.mark.parametrize("lacks", ["gives_ranges", "tells_size"])
 def test_a_file_served_only_as_a_whole_is_fetched_once(web: WebServer, lacks: str) -> None:
     web.gives_ranges = False
@@ -428,9 +422,6 @@ def test_missing_files_may_be_left_out(web: WebServer) -> None:
     assert [file.path for file in files.unread] == [web.address("none.txt")]
 
 
-# ---------------------------------------------------------------------- changes
-
-
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize("new", [TEXT[:-2] + b"!\n", TEXT[:900], TEXT + b"more\n", None])
 def test_a_file_that_changed_after_submission_is_an_error(
@@ -462,9 +453,6 @@ def test_a_change_while_a_part_is_read(s3: S3Server) -> None:
     s3.put("a.txt", TEXT.upper())
     with pytest.raises(InputChangedError, match=r"s3://books/a.txt has changed .*; submit the job"):
         list(batches)
-
-
-# ---------------------------------------------------------------------- credentials
 
 
 def test_credentials_do_not_appear_in_messages(web: WebServer, s3: S3Server) -> None:
@@ -551,9 +539,6 @@ def test_options_that_cannot_be_sent() -> None:
         Files("s3://books/a", storage_options="anon")  # type: ignore[arg-type]
 
 
-# ---------------------------------------------------------------------- what is not installed
-
-
 @pytest.mark.parametrize(
     ("address", "without", "advice"),
     [
@@ -595,9 +580,6 @@ def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
 def test_an_unknown_scheme() -> None:
     with pytest.raises(InputUnreadableError, match=r"cannot read 'books://a': .*not known: books"):
         read_input("books://a")
-
-
-# ---------------------------------------------------------------------- the guard itself
 
 
 def test_the_test_setup_blocks_connections_beyond_loopback() -> None:

@@ -88,8 +88,6 @@ def as_input(table: Any, form: str, folder: Path) -> Any:
     return Parquet(path)
 
 
-# ---------------------------------------------------------------------- input
-
 EVERY_FORM = "frame arrow parquet"
 NO_PARQUET = "frame arrow"
 
@@ -369,8 +367,6 @@ def test_periods_in_a_process_that_has_not_imported_pandas(
     assert expected in done.stdout + done.stderr
 
 
-# ---------------------------------------------------------------------- output
-
 UNCHANGED: Any = object()
 REPEATED_HOUR = datetime(2024, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Oslo"))
 
@@ -504,9 +500,6 @@ def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
             assert line_of(form)("k", value) == f"k,{expected}\n"
         else:
             assert json.loads(line_of(form)("k", value)) == ["k", expected]
-
-
-# ---------------------------------------------------------------------- fields(number=…)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ _FAST_FAILOVER = {
     "dfs.client.failover.max.attempts": "4",
     "dfs.client.failover.sleep.base.millis": "100",
 }
-"""hdfs-native would ask a server that is down for minutes; requests are repeated in ``store.py``."""
+"""hdfs-native would ask a server that is down for minutes; ``store.py`` repeats requests."""
 
 
 _RPC_ERROR = re.compile(r'RPCError\("[^"]*", "(.*?)(?:\\n.*)?"\)$', re.DOTALL)
