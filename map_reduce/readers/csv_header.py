@@ -68,7 +68,8 @@ def detect_header(
     """Return the format with the columns of the first row, and the byte and line after that row.
 
     Raises:
-        InputEncodingError, InputUnreadableError: see :func:`map_reduce.readers.kinds.begin`.
+        InputEncodingError: CSV cannot be read in this encoding.
+        InputUnreadableError: the columns cannot be separated, or have no unique names.
     """
     rows = format.rows
     ends = line_ends(format)

@@ -22,12 +22,12 @@ _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 def pyarrow() -> Any:
     """Import and return pyarrow. Raises ConfigError if it is not installed."""
     try:
-        import pyarrow
+        import pyarrow as pa
     except ImportError as error:
         raise ConfigError(
             f"to have results as a table, run pip install 'map-reduce[parquet]' ({error})"
         ) from error
-    return pyarrow
+    return pa
 
 
 def fitting(key: Any, value: Any) -> Any:

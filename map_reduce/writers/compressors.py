@@ -35,7 +35,7 @@ def packer(packing: str) -> Compressor:
 def zstd() -> Any:
     """Return the module for Zstandard. Raises ImportError if there is none."""
     try:
-        from compression import zstd  # type: ignore[import-not-found]  # since Python 3.14
+        from compression import zstd as module  # type: ignore[import-not-found]  # Python 3.14
     except ImportError:
-        from backports import zstd
-    return zstd
+        from backports import zstd as module
+    return module
