@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import map_reduce
-from map_reduce.cli import entry_point
+from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
 VERSIONS = ["0_1_0", "0_2_0"]
@@ -113,7 +113,7 @@ def public_surface():
 
 def command_flags():
     """Return every flag of every command."""
-    todo, flags = [("map-reduce", entry_point._parser())], []
+    todo, flags = [("map-reduce", build_parser())], []
     while todo:
         name, parser = todo.pop()
         for action in parser._actions:
