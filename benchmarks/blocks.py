@@ -35,9 +35,10 @@ from map_reduce.messages.identifiers import (
     distance,
     identifier_of,
 )
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
-from map_reduce.session.local_cluster import LocalCluster, this_program
+from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.session.node_process import this_program
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport

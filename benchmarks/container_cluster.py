@@ -15,9 +15,9 @@ from pathlib import Path
 from map_reduce.client.cluster.ring_report import RingReport, report_of_ring, report_text
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access, connect
-from map_reduce.session.local_cluster import this_program
+from map_reduce.session.node_process import this_program
 from map_reduce.transport.pyro import PyroTransport
 
 ROOT = Path(__file__).resolve().parents[1]

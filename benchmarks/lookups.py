@@ -16,7 +16,7 @@ from collections import Counter
 
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address, distance, identifier_of
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.testing import ChaosCluster
 from map_reduce.transport.pyro import PyroTransport

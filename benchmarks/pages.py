@@ -37,7 +37,8 @@ from map_reduce import Files, ServerInterface
 from map_reduce.client.dashboard.server import PageServer
 from map_reduce.client.dashboard.sources import ClusterShown
 from map_reduce.session.cluster import connect
-from map_reduce.session.local_cluster import LocalCluster, this_program
+from map_reduce.session.local_cluster import LocalCluster
+from map_reduce.session.node_process import this_program
 from page_readers import Read, Visitor
 from scaling import JOB_ID
 

@@ -20,7 +20,7 @@ from map_reduce.messages.identifiers import identifier_of
 from map_reduce.records.paxos import Birth, Record
 from map_reduce.records.service import Records
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster

@@ -28,7 +28,7 @@ import measure
 import words
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.job import Files
-from map_reduce.session.local_cluster import this_program
+from map_reduce.session.node_process import this_program
 from namespaces import Host, network
 
 NODES = 3

@@ -26,7 +26,7 @@ from typing import Any
 
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.client.cluster.status import cluster_status
-from map_reduce.session.local_cluster import NodeLaunch, NodeProcess, end_all
+from map_reduce.session.node_process import NodeLaunch, NodeProcess, end_all
 
 SLOW = "MAP_REDUCE_BENCHMARK_SLOW_NODE"
 FACTOR = 10

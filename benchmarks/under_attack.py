@@ -29,7 +29,7 @@ from map_reduce import ServerInterface
 from map_reduce.job import MapFunction
 from map_reduce.messages import GetPiece, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.pyro import PyroTransport

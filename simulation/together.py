@@ -42,7 +42,7 @@ from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, ReplicaEffect
 from map_reduce.records.repair import RecordCare
 from map_reduce.ring.lookup import lookup
-from map_reduce.server.node import answers_about_records
+from map_reduce.server.handlers import answers_about_records
 from map_reduce.testing.simulator.node import JobService, SimulatedCluster, VirtualDriver
 from map_reduce.testing.simulator.plan import Act, JobPlan
 from map_reduce.testing.simulator.world import (

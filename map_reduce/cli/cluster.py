@@ -18,12 +18,8 @@ from map_reduce.errors import (
     NoNodeError,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.discovery import (
-    ClusterFile,
-    credentials,
-    read_cluster_file,
-    write_cluster_file,
-)
+from map_reduce.server.discovery import ClusterFile, read_cluster_file, write_cluster_file
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access, connect
 from map_reduce.util.environment import cluster_file_path
 
@@ -177,7 +173,7 @@ def _node(options: argparse.Namespace) -> int:
 
 
 def _cluster(options: argparse.Namespace) -> int:
-    from map_reduce.session.local_cluster import run_detached, run_in_foreground
+    from map_reduce.session.cluster_command import run_detached, run_in_foreground
 
     if options.nodes < 1:
         raise ConfigError(f"--nodes is {options.nodes}; a ring has at least one")

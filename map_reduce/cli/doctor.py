@@ -19,10 +19,11 @@ from map_reduce.cli.status import LITTLE_SAFETY
 from map_reduce.client.cluster.ring_report import STATUSES, RingReport, findings_of, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import own_host
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
-from map_reduce.server.discovery import credentials, find_cluster
+from map_reduce.server.discovery import find_cluster
 from map_reduce.server.health import ADVICE
+from map_reduce.server.hostnames import own_host
+from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.wire import WARN_DAYS, Role
 from map_reduce.util import native

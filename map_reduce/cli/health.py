@@ -35,8 +35,8 @@ from map_reduce.messages import (
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import own_host
 from map_reduce.server.configs import NodeConfig
+from map_reduce.server.hostnames import own_host
 
 POLL_S = 1.0
 

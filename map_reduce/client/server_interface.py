@@ -434,7 +434,7 @@ def _close_in_a_thread(access: Access, at_exit: Callable[[], None]) -> None:
 def _open(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Access, str]:
     """Find a cluster or start a node here; also return a description for people."""
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
-        from map_reduce.engines.pool import open_engine  # few scripts need it
+        from map_reduce.engines.opening import open_engine  # few scripts need it
 
         return open_engine(address)
     found, passed_over = _find(address), ""

@@ -1,4 +1,4 @@
-"""Runs jobs on other clusters: Dask, Ray, Spark, executors, or an engine of the user's own.
+"""Defines the interface through which jobs run on another cluster, such as Dask, Ray or Spark.
 
     your script                                          the engine's workers
     ServerInterface ── embedded node ── EnginePool ── submit ──▶ host.py ── worker processes
@@ -51,8 +51,7 @@ class EngineCall(NamedTuple):
 
 
 class Returned(NamedTuple):
-    """The result of a call. ``kept`` refers to the bytes that stay. The engine can delete them when
-    no reference is left."""
+    """The result of a call. ``told`` is the reply that is sent to this process. ``kept`` refers to the bytes that stay in the engine, which can delete them when no reference is left."""
 
     told: bytes
     kept: Any
@@ -77,7 +76,7 @@ class Engine(Protocol):
 
 
 class ExecutorEngine:
-    """Runs calls on an executor. Bytes that they keep are here (the ``Engine`` port).
+    """An :class:`Engine` that runs calls on an executor. Bytes that they keep stay in this process.
 
     Args:
         executor: the executor; it stays open.

@@ -6,7 +6,7 @@ a fixed seed. These can be timed, limited and killed, and their failure names th
 it. They start with the first attempt here, and end after ``IDLE_S`` without one, or with the
 engine's process.
 
-The engine calls the functions at the end of this module.
+The engine calls the public functions of this module (``EngineCall.function``).
 """
 
 from __future__ import annotations
@@ -200,10 +200,6 @@ HOST = AttemptHost()
 atexit.register(HOST.leave)
 
 
-# ----------------------------------------------------------------------
-# Functions that an engine calls: EngineCall.function
-
-
 def attempt(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and a map's output; or
     nothing if this site declines."""
@@ -267,8 +263,8 @@ def identify(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def look(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Whether these files are the same here: b"1", or b""."""
-    from map_reduce.server.node import sees  # late: rarely needed
+    """Return b"1" if these files are the same here as for the client, else b""."""
+    from map_reduce.server.shared_files import sees  # late: rarely needed
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
     return b"1" if all(map(sees, stamps)) else b"", b""

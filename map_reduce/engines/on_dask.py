@@ -18,7 +18,7 @@ SCATTERED_BYTES_MIN = 1 << 20
 
 
 class DaskEngine:
-    """The cluster of a ``distributed.Client`` (the ``Engine`` port).
+    """The cluster of a ``distributed.Client`` (an ``Engine``).
 
     Args:
         client: the client; it stays open unless ``owned``.

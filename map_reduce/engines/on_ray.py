@@ -13,7 +13,7 @@ from map_reduce.errors import NoNodeError
 
 
 class RayEngine:
-    """The cluster that this process is connected to (the ``Engine`` port).
+    """The cluster that this process is connected to (an ``Engine``).
 
     Args:
         owned: whether to disconnect at the end.
@@ -103,10 +103,6 @@ class RayFuture(Future[Returned]):
 def _listed(made: Any) -> list[Any]:
     """Always return a list. Ray returns a single result without one."""
     return made if isinstance(made, list) else [made]
-
-
-# ----------------------------------------------------------------------
-# Functions that run in Ray's workers.
 
 
 def _call(function: EngineFunction, argument: bytes, *data: bytes) -> tuple[bytes, bytes]:

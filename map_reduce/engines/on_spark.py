@@ -1,6 +1,6 @@
 """Runs groups of calls as Spark jobs. Bytes that they keep are cached by Spark.
 
-    calls ──▶ function ──▶ (number, error, told, kept)   cached in memory and on disk
+    calls ──▶ function ──▶ (number, error, reply, kept)  cached in memory and on disk
                                              │
     calls with slices:   cut ◀───────────────┘
                           └─▶ partitionBy(number of the call) ──▶ function ──▶ as above
@@ -38,11 +38,11 @@ ON_THIS_MACHINE = {
 """If Spark runs only in this process, other machines must not be able to reach it."""
 
 SparkCall = tuple[EngineFunction, bytes]
-Row = tuple[int, str, bytes, bytes]  # number of the call, error, told, kept
+Row = tuple[int, str, bytes, bytes]  # number of the call, error, reply, kept
 
 
 class SparkEngine:
-    """The application of a ``SparkContext`` (the ``Engine`` port).
+    """The application of a ``SparkContext`` (an ``Engine``).
 
     Args:
         context: the context; it stays open unless ``owned``.
@@ -196,10 +196,6 @@ class SparkFuture(Future[Returned]):
         if cancelled:
             self._batch.cancel()
         return cancelled
-
-
-# ----------------------------------------------------------------------
-# Functions that run in Spark's workers.
 
 
 def _call(order: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:

@@ -1,8 +1,8 @@
-"""Opens an engine from the user's address or object, and runs an embedded node's attempts on it.
+"""Runs the attempts of an embedded node on an engine.
 
     submit ──▶ batch ──▶ Engine.submit ──▶ host.attempt on some worker
                              │
-    ended(outcome) ◀── told ─┴─ kept: the output of a map, for the reduce tasks that read it
+    ended(outcome) ◀─ reply ─┴─ kept: the output of a map, for the reduce tasks that read it
 
 One thread talks to the engine and to the node. Requests of other threads are events for it.
 Attempts that come shortly after one another are sent to the engine together, since some engines
@@ -14,14 +14,12 @@ engine until its job is over.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError, Executor, Future
-from contextlib import ExitStack
+from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -29,10 +27,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce._version import PYTHON, VERSION
-from map_reduce.engines import Engine, EngineCall, ExecutorEngine, Returned, Slice, host
+from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
 from map_reduce.engines.search import Search, Sites
-from map_reduce.errors import ClusterError, ConfigError, Refused
+from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
     BlockItems,
     BlockText,
@@ -48,15 +45,10 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.identifiers import Address
-from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.worker_pool import Elsewhere, Workplace
-from map_reduce.session.cluster import Access
-from map_reduce.session.embedded import embed_with
-from map_reduce.util.fs import Scratch
 from map_reduce.workers.protocol import Assignment, matches
 
 GATHER_S = 0.003
+
 GATHER_S_MAX = 0.03
 """Attempts are sent to the engine if none has followed for this time, or after the longer one."""
 
@@ -77,7 +69,7 @@ class Kept(NamedTuple):
 
 
 class Lacking(Exception):
-    """The engine needs some bytes before an attempt can begin."""
+    """Raised if shared input must be uploaded to the engine before an attempt can begin."""
 
     def __init__(self, name: str, path: Path) -> None:
         super().__init__(name)
@@ -86,7 +78,7 @@ class Lacking(Exception):
 
 
 class EnginePool:
-    """Runs attempts on an engine (the ``WorkerPool`` port); map outputs stay there.
+    """Runs attempts on an engine (a ``WorkerPool``); map outputs stay there.
 
     Args:
         engine: the engine, which is closed with the pool.
@@ -112,8 +104,6 @@ class EnginePool:
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
 
-    # -------------------------------------------------------------- the port
-
     def submit(self, task: Assignment) -> None:
         """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records and
         printed lines arrive only with its end.
@@ -129,7 +119,7 @@ class EnginePool:
         """Does nothing: the engine already has its workers."""
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """See the port. If only the job is given, it is over, and the engine forgets its data."""
+        """Cancel matching attempts. If only the job is given, it is over, and the engine forgets its data."""
         with self._lock:
             stopped = {
                 one: future
@@ -175,8 +165,6 @@ class EnginePool:
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 
-    # -------------------------------------------------------------- not part of the port
-
     def sees(self, files: Sequence[FileStamp]) -> bool:
         """Whether the engine's workers see the same files. Asks as many workers as can answer at
         once. False if they do not answer."""
@@ -187,8 +175,6 @@ class EnginePool:
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return False
-
-    # -------------------------------------------------------------- the thread
 
     def _run(self) -> None:
         since_s = 0.0
@@ -286,13 +272,13 @@ class EnginePool:
         return EngineCall(host.attempt, msgspec.msgpack.encode(hosted), tuple(slices), stop)
 
     def _lent(self, name: str, path: Path) -> Slice:
-        """Data that several attempts read."""
+        """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
         if name not in self._kept:
             raise Lacking(name, path)
         return self._kept[name].slice()
 
     def _lend(self, lacking: Lacking, task: Assignment) -> None:
-        """Let the task wait until the engine has the bytes."""
+        """Upload shared input, and let the task wait until the engine has it."""
         waiting = self._lacking.setdefault(lacking.name, [])
         waiting.append(task)
         if len(waiting) > 1:
@@ -300,7 +286,7 @@ class EnginePool:
         try:
             data = lacking.path.read_bytes()
             future = self._engine.submit([EngineCall(host.keep, data)])[0]
-        except Exception as error:  # noqa: BLE001  as above
+        except Exception as error:  # noqa: BLE001  an engine can raise anything
             self._lent_in_vain(lacking.name, error)
             return
 
@@ -312,7 +298,7 @@ class EnginePool:
     def _has_lent(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
             self._kept[name] = Kept(future.result().kept, size_bytes)
-        except (Exception, CancelledError) as error:  # noqa: BLE001  as above
+        except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._lent_in_vain(name, error)
         else:
             self._batch += self._lacking.pop(name, [])
@@ -367,106 +353,3 @@ class EnginePool:
 def _cancel(task: Assignment, future: Future[Returned]) -> None:
     future.cancel()
     host.stop(task.order.attempt)  # if the engine runs its calls in this process
-
-
-# ------------------------------------------------------------------ opening an engine
-
-
-GREETED_S_MAX = 120.0
-"""An engine may have to start workers first."""
-
-
-def engine_of(given: Any) -> Engine:
-    """The engine at an address, or for an object of a cluster's library.
-
-    Raises:
-        ConfigError: this kind of engine is unknown, or its package is not installed.
-        NoNodeError: no cluster answers.
-    """
-    if isinstance(given, str):
-        kind, _, address = given.partition("://")
-        if kind == "dask" or (kind == "ray" and address):
-            Address.parse(address)  # raises a clear error if it is no address
-        return _opener(kind)(address)
-    if hasattr(given, "submit") and hasattr(given, "slots") and hasattr(given, "close"):
-        engine: Engine = given
-        return engine
-    if isinstance(given, Executor):
-        return ExecutorEngine(given)
-    family = type(given).__module__.partition(".")[0]
-    if family == "distributed":
-        from map_reduce.engines.on_dask import DaskEngine
-
-        return DaskEngine(given)
-    if family == "pyspark":
-        from map_reduce.engines.on_spark import SparkEngine
-
-        return SparkEngine(getattr(given, "sparkContext", given))
-    if getattr(given, "__name__", "") == "ray":
-        return _opener("ray")("")
-    raise ConfigError(
-        f"a {type(given).__name__} is not a cluster: pass an address, a Dask client, a Spark "
-        "session, the module ray, an executor, or your own engine"
-    )
-
-
-def _opener(kind: str) -> Callable[[str], Engine]:
-    try:
-        if kind == "dask":
-            from map_reduce.engines.on_dask import DaskEngine
-
-            return DaskEngine.at
-        if kind == "ray":
-            from map_reduce.engines.on_ray import RayEngine
-
-            return RayEngine.at
-        if kind == "spark":
-            from map_reduce.engines.on_spark import SparkEngine
-
-            return SparkEngine.at
-    except ImportError as error:
-        raise ConfigError(
-            f"{kind}:// needs a package that is not installed ({error}): "
-            f"pip install 'map-reduce[{kind}]'"
-        ) from error
-    raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
-
-
-def open_engine(given: Any) -> tuple[Access, str]:
-    """Start a node in this process whose tasks run on an engine. Also returns a description.
-
-    Raises:
-        ConfigError, NoNodeError: see :func:`engine_of`; or the engine's workers run another version
-            of Python or map-reduce.
-    """
-    engine = engine_of(given)
-    with ExitStack() as undo:
-        undo.callback(engine.close)
-        _greet(engine)
-        cluster, config = ClusterConfig.from_environment(), NodeConfig.from_environment()
-        scratch = Scratch()
-        undo.callback(scratch.close)
-        pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
-        undo.pop_all()  # from now on the pool and its node close them
-    workers = Workplace(scratch, pool, Elsewhere(engine.slots, pool.sees))
-    where = given if isinstance(given, str) else type(engine).__name__
-    config = dataclasses.replace(config, slots=pool.slots)
-    access = embed_with(workers, cluster, config)
-    return access, f"using {where}, {engine.slots} slots"
-
-
-def _greet(engine: Engine) -> None:
-    """Check that a worker runs the same versions as this process."""
-    advice = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
-    try:
-        told = engine.submit([EngineCall(host.greet, b"")])[0].result(GREETED_S_MAX).told
-    except Exception as error:  # engines can raise anything
-        raise ClusterError(
-            f"the engine's workers do not answer: {type(error).__name__}: {error}; {advice}"
-        ) from error
-    worker = msgpack_decoder(host.EngineWorker).decode(told)
-    if (worker.version, worker.python) != (VERSION, PYTHON):
-        raise ConfigError(
-            f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "
-            f"but this process runs {VERSION} and {PYTHON}; {advice}"
-        )

@@ -65,7 +65,7 @@ class Sites:
 
 
 class Search:
-    """Looks for a site on which a failed attempt succeeds, in a thread of its own.
+    """Retries a failed attempt on other sites until it succeeds, in a thread of its own.
 
     Attributes:
         future: gets what the successful call returned, or else one failure for all sites.

@@ -197,24 +197,6 @@ def imported(known: int) -> tuple[tuple[str, ...], dict[str, str | None]]:
     return tuple(names), dict(HERE.variables)
 
 
-def rehearse() -> None:
-    """Take in a cargo that changes nothing, and make a function, before there is a job.
-
-    A forked process pays some microseconds for each page of memory that it writes to first.
-    """
-    main, finders = sys.modules["__main__"], [*sys.meta_path]
-    same = {**process_settings.settings_taken(), "path": ()}
-    try:
-        cargo = Cargo({}, {}, same, (), {}, variables=dict(os.environ), is_private=True)
-        _take_in(pickle.loads(pickle.dumps(cargo)))
-        namespace = rebuild.main_namespace({})
-        function = rebuild.make_function(rehearse.__code__, namespace, "rehearsed", None)
-        rebuild.fill_function(function, ({}, {}, {}, (), False))
-    finally:
-        sys.modules["__main__"], sys.meta_path[:] = main, finders
-        HERE.begin(types.ModuleType("__main__"), {}, is_private=False)
-
-
 def show(file: str, lines: list[str]) -> None:
     """Show these lines in tracebacks, whatever file has this name on this machine."""
     linecache.cache[file] = (sum(map(len, lines)), None, lines, file)

@@ -1,1 +1,1 @@
-"""A node: connects transport, ring, blocks, records, workers and jobs, and finds other nodes."""
+"""Assembles a node from the packages below it, and runs it. Start with ``node.py``."""

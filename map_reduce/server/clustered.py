@@ -1,4 +1,4 @@
-"""The parts of a node that deal with its neighbours.
+"""Builds the parts of a node that deal with its neighbours.
 
 They find the node's place in the ring, keep copies of blocks and members of records on it, and
 notice what is wrong with it. A node in a script uses ``standalone.py`` instead, unless it has a data
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 
 from map_reduce.blocks.repair import Repair, RepairPace
@@ -24,7 +25,8 @@ from map_reduce.records.steps import grant
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.service import Ring
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.health import Headcount, NodeHealth
+from map_reduce.server.health import NodeHealth
+from map_reduce.server.node_count import Headcount
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import Loop
@@ -37,7 +39,7 @@ FROZEN_S = 1.0
 
 
 def ring_of(peers: Peers, clock: Clock, cluster: ClusterConfig) -> Ring:
-    """Return a node's place in the ring; it has joined none yet."""
+    """Make a node's member of the ring, which has joined no ring yet."""
     member = RingMember(
         peers.member,
         now_s=clock.now_s,
@@ -61,7 +63,7 @@ def is_frozen(peers: Peers, address: Address) -> bool:
 
 
 class Neighbourhood:
-    """What a node does for its neighbours, and they for it. None of it runs yet.
+    """Builds block repair, record repair and health checks for a node that has neighbours. The constructor starts no thread.
 
     Args:
         end_job, changed: see :class:`~map_reduce.blocks.repair.Repair`.
@@ -89,6 +91,7 @@ class Neighbourhood:
         alone: bool,
     ) -> None:
         self.ring = ring
+        self._handover_s_max = config.handover_s_max
         self.repair = Repair(
             peers=peers,
             view=ring.view,
@@ -133,3 +136,18 @@ class Neighbourhood:
             dice=random.Random(),
             place_of=records.place_of,
         )
+
+    def start_repair(self, closers: ExitStack) -> None:
+        """Start the threads that repair blocks and records, and add their ends to ``closers``."""
+        blocks, records = self.repair, self.record_care
+        block_loop = Loop("map-reduce-repair", (blocks.step, self.ring.pause_s))
+        record_loop = Loop("map-reduce-record-care", (records.step, lambda: records.interval_s))
+        block_loop.start()
+        record_loop.start()
+        # Run in reverse: records are moved, blocks are handed over, and then the node leaves the
+        # ring.
+        for end in (blocks.hand_over, block_loop.close, blocks.stop):
+            closers.callback(end)
+        closers.callback(records.leave, self._handover_s_max)
+        for end in (record_loop.close, records.stop):
+            closers.callback(end)

@@ -1,4 +1,4 @@
-"""Define all settings: default, environment variable, and limits.
+"""Defines the settings of clusters and nodes.
 
 ``ClusterConfig`` must be equal on all nodes of a ring and is checked when a node joins;
 ``NodeConfig`` may differ. Both are frozen values that callers pass. The environment is read once,
@@ -64,7 +64,7 @@ def _workers_in_memory() -> int:
 
 
 def crowding(slots: int) -> str:
-    """What to do if the memory is too little for so many worker processes; "" if it is enough."""
+    """Return advice if the memory is too small for this many worker processes; "" if it is enough."""
     fitting = _workers_in_memory()
     if slots <= fitting:
         return ""

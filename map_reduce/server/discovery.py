@@ -1,20 +1,14 @@
-"""Find a cluster for a client, and the credentials of this user's nodes and clients.
+"""Finds the cluster that a client connects to.
 
 A cluster is found by a given address, the environment, or the cluster file. A program that starts a
 cluster on this machine writes this file, with the addresses of the nodes. Only the user can write
 to it, because clients send their functions to the nodes that it names.
-
-Credentials are certificates, or the user's token. The token is made when it is first needed, in a
-file that only its owner can read. All nodes and clients of this user on this machine find it there.
-So a ring on loopback needs no set-up, and the machine's other users cannot use it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import secrets
-import stat
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,12 +18,11 @@ import msgspec
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
+from map_reduce.server.tokens import CERTS_VARIABLE
 from map_reduce.util.environment import (
     ADDRESS_VARIABLE,
     FILE_VARIABLE,
     cluster_file_path,
-    state_folder,
 )
 
 
@@ -124,8 +117,7 @@ def decode_cluster_file(data: bytes, path: Path) -> ClusterFile:
 
 
 def remove_cluster_file(path: Path, cluster_id: str) -> None:
-    """Remove the file, unless it now names another cluster, or one elsewhere: that is the user's
-    choice, and holds when the cluster runs again."""
+    """Remove the file, unless it now names another cluster or a remote one. A remote cluster is the user's choice, which stays valid when that cluster runs again."""
     try:
         content = read_cluster_file(path)
     except ConfigError:
@@ -166,8 +158,7 @@ def _known(found: Found, environ: Mapping[str, str]) -> Found:
 
 
 def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
-    """Return the folder with certificates that ``map-reduce use`` has noted, unless the environment
-    names another."""
+    """Return the folder of certificates that ``map-reduce use`` has saved, unless the environment names another."""
     if CERTS_VARIABLE in environ:
         return None
     with contextlib.suppress(ConfigError):
@@ -185,98 +176,3 @@ def _in_cluster_file(environ: Mapping[str, str]) -> Found | None:
     token_file = Path(content.token_file) if content.token_file else None
     certs_folder = Path(content.certs_folder) if content.certs_folder else None
     return Found(addresses, f"the cluster file {path}", False, token_file, certs_folder)
-
-
-# ------------------------------------------------------------------ credentials
-
-
-TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"
-CERTS_VARIABLE = "MR_CERTS_FOLDER"
-
-
-def token_path(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MAP_REDUCE_TOKEN_FILE``, else ``token`` in the state folder."""
-    named = environ.get(TOKEN_VARIABLE)
-    return Path(named) if named else state_folder(environ) / "token"
-
-
-def credentials(
-    certs_folder: str | Path | None = None,
-    token_file: Path | None = None,
-    environ: Mapping[str, str] = os.environ,
-) -> Credentials:
-    """Return the certificates in the folder, or in the one that ``MR_CERTS_FOLDER`` names. Without
-    either, return the token in the given file, or this user's own.
-
-    Raises:
-        ConfigError: the certificates or the token cannot be used.
-    """
-    if folder := certs_folder or environ.get(CERTS_VARIABLE):
-        return Certificates(Path(folder))
-    return user_token(token_file or token_path(environ))
-
-
-def user_token(path: Path) -> Token:
-    """Return the token in the file; it is made if missing.
-
-    Raises:
-        ConfigError: the token cannot be read or made, or other users could know it.
-    """
-    token = _read(path)
-    if token is None:
-        _make(path)
-        token = _read(path)
-    if token is None:
-        raise ConfigError(f"the token file {path} was deleted while it was being created")
-    return token
-
-
-def _read(path: Path) -> Token | None:
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise ConfigError(f"the token file {path} cannot be read: {error.strerror}") from error
-    try:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode) or status.st_uid != os.getuid():
-            raise ConfigError(
-                f"the token file {path} is not a file of this user; choose another one with the "
-                f"environment variable {TOKEN_VARIABLE}"
-            )
-        if status.st_mode & 0o077:
-            raise ConfigError(
-                f"the token file {path} is open to other users (mode "
-                f"{stat.S_IMODE(status.st_mode):o}), who may have read it: delete it, and restart "
-                "the nodes"
-            )
-        text = os.read(descriptor, 2 * TOKEN_BYTES + 2)
-    finally:
-        os.close(descriptor)
-    try:
-        return Token(bytes.fromhex(text.decode("ascii").strip()))
-    except (ValueError, ConfigError):
-        raise ConfigError(
-            f"the token file {path} is damaged; delete it, and restart the nodes"
-        ) from None
-
-
-def _make(path: Path) -> None:
-    """Make the file in one step, so that two processes that do so at the same time use one
-    token."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".token-")  # mode 600
-        try:
-            with os.fdopen(descriptor, "w") as file:
-                file.write(secrets.token_hex(TOKEN_BYTES) + "\n")
-            with contextlib.suppress(FileExistsError):  # another process was faster
-                os.link(name, path)
-        finally:
-            os.unlink(name)
-    except OSError as error:
-        raise ConfigError(
-            f"the token file {path} cannot be created ({error.strerror}); choose another path "
-            f"with the environment variable {TOKEN_VARIABLE}"
-        ) from error

@@ -1,4 +1,4 @@
-"""Write a node's figures in the format of Prometheus, with its official client.
+"""Writes a node's figures in the format of Prometheus, with its official client.
 
 Each node reports its own figures, so their sums are those of the cluster. A node's blocks are those
 in its own arc of the ring, and its jobs are those whose master it is.
@@ -14,7 +14,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.server.health import Vitals
+from map_reduce.server.vitals import Vitals
 
 JOB_STATES = ("waiting", "map", "reduce", "done", "failed", "cancelled")
 PHASES = ("map", "reduce", "whole")

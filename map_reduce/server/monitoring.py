@@ -1,11 +1,11 @@
-"""Serve a node's ``/health`` and ``/metrics``, for supervisors and Prometheus.
+"""Serves a node's ``/health`` and ``/metrics``, for supervisors and Prometheus.
 
-    asker ──▶ WebServer ──▶ LatestVitals ──▶ Node.vitals, in one thread of its own
+    client ─▶ WebServer ──▶ LatestVitals ──▶ Node.vitals, in one thread of its own
                                  │
                                  └─ none in time: this node is frozen
 
 Clients get an answer in time, even if the node is stuck: no thread that answers takes a lock of the
-node. All clients at one time share one look at the node, and without clients there is none.
+node. All clients at one time share one snapshot of the node, and without clients there is none.
 
 Clients are not authenticated. So the answers contain nothing of users: no names, texts or
 addresses.
@@ -26,17 +26,17 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.health import Vitals
+from map_reduce.server.vitals import Vitals
 from map_reduce.transport.threads import Threads
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
 
 FRESH_S = 1.0
-"""How long a look at the node stays valid."""
+"""How long a snapshot of the node stays valid."""
 
 LOOK_S_MAX = 5.0
-"""Longer than a node waits for its answer to itself (``liveness.ITSELF_S_MAX``)."""
+"""Longer than a node waits for its answer to itself (``timeouts.ITSELF_S_MAX``)."""
 
 REQUESTS_MAX = 16
 REQUEST_S_MAX = 10.0
@@ -98,7 +98,7 @@ class MonitoringAnswer(NamedTuple):
 
 
 class MonitoringServer:
-    """Answers as long as it is open, even before the node starts and while it ends.
+    """An HTTP server that answers as long as it is open, even before the node starts and while it ends.
 
     Args:
         at: where to listen; port 0 takes a free one.

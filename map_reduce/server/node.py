@@ -1,4 +1,4 @@
-"""A node: a member of the ring that stores blocks, runs tasks, and is the master of some jobs.
+"""Assembles a node, the member of a ring that stores data and runs jobs.
 
     requests ──▶ Node.handle ──▶ Ring        (neighbours, lookups)
                      │       ──▶ BlockStore  (pieces)
@@ -6,14 +6,14 @@
                      │       ──▶ Records     (the replica)
                      │       ──▶ Masters     (jobs)
                      └───────▶  Attempts ──▶ WorkerPool
-    loops:  ring maintenance · directory of nodes · signs of life and housekeeping · repair ·
-            care for records · watching the masters of other nodes' jobs · ticks of its own masters
+    loops:  ring maintenance · directory of nodes · heartbeats and housekeeping · repair ·
+            repair of records · watching the masters of other nodes' jobs · ticks of its own masters
 
 A node in a script has no neighbours: ``standalone.py`` has the few lines that it needs in place of the
 ring and the repair, and one thread runs its loops.
 
 Simulated nodes have the same tables of what answers each request, and of what is done how often
-(:class:`JobsHere`, :func:`answers_about_blocks`, :func:`answers_about_records`).
+(:class:`JobsHere`, ``handlers.py``).
 
 Handlers answer from local state and never wait. All waiting happens in the loops, and in the
 threads of Masters and Attempts. If a client wants its answer held until there is news, the
@@ -27,36 +27,23 @@ import random
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.anti_entropy import Deletions
 from map_reduce.blocks.service import Placing, RingBlocks
 from map_reduce.blocks.store import (
-    BlockStore,
-    DiskBlockStore,
     DiskRoom,
-    TieredBlockStore,
-    delete_leftovers,
 )
-from map_reduce.blocks.transfer import UseDisk
 from map_reduce.errors import (
-    BlockMissingError,
     ClusterError,
-    ConfigError,
-    MapReduceError,
-    NoNodeError,
-    Refused,
 )
 from map_reduce.jobs.executor.executor import Attempts
 from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_outputs
 from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
-from map_reduce.jobs.history import Hearsay, History, past_of_record
+from map_reduce.jobs.history import Hearsay
 from map_reduce.jobs.master.context import Changes, Directory, Leases, Surroundings, inquire
 from map_reduce.jobs.master.registry import Masters
 from map_reduce.jobs.scheduling.tasks import NodeSlots
@@ -65,63 +52,45 @@ from map_reduce.jobs.steps import (
 )
 from map_reduce.messages import (
     AcceptNodes,
-    BlockRef,
     CheckFiles,
     Cluster,
-    CompareArc,
-    DamagedBlock,
     Done,
-    EndedJob,
-    EndJob,
     FilesSeen,
     FileStamp,
     FindSuccessor,
-    GetArcs,
     GetCluster,
     GetNode,
     GetOutput,
     GetPastJobs,
-    GetPiece,
     ListPastJobs,
     Message,
     NewPastJobs,
     No,
-    NoBlock,
     NodeStatus,
     OrderAttempts,
-    Piece,
-    PieceStored,
-    PutPiece,
     ReportAttempts,
     Request,
     Route,
     StopNode,
-    WhichMissing,
     WrongCluster,
     identifier_bytes,
-    names,
-)
-from map_reduce.messages.blocks import (
-    AcceptRecord,
-    GetRecord,
-    GetReplica,
-    ListRecords,
-    PrepareRecord,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.paxos import FORGET_INTERVAL_S
-from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
-from map_reduce.server.bootstrap import first_answer
+from map_reduce.records.service import OwnReplica, Parallel, Records
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable, ThreadDriver
-from map_reduce.server.status_file import SHOWING_S, Showing, command_here
+from map_reduce.server.handlers import answers_about_blocks, answers_about_records
+from map_reduce.server.job_outcomes import final_value, record_unreported_end
+from map_reduce.server.shared_files import sees
+from map_reduce.server.status_file import SHOWING_S, Showing
+from map_reduce.server.stores import open_blocks, open_history, open_records, settled
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
 from map_reduce.transport import Transport
 from map_reduce.transport.peers import Lateness, Peers, Post, perform
 from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock
-from map_reduce.util.environment import history_folder
-from map_reduce.util.fs import Scratch, folder_inside, make_private
+from map_reduce.util.fs import Scratch
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
@@ -129,160 +98,14 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.jobs.master.long_poll import Holds
     from map_reduce.ring.service import Ring
     from map_reduce.server.clustered import Neighbourhood
-    from map_reduce.server.health import LastRing, Vitals
     from map_reduce.server.standalone import LoneRepair, LoneRing
-
+    from map_reduce.server.vitals import Vitals
 
 log = Log(__name__)
 
 
-# ----------------------------------------------------------------------
-# The node's stores are in its data folder, or in memory and its temporary folder. Most nodes in
-# scripts have no data folder, and do not import what only that needs.
-
-
-def settled(config: NodeConfig) -> NodeConfig:
-    """Return the settings with the folder in which the data really is."""
-    if config.data_folder is None:
-        return config
-    return replace(config, data_folder=folder_inside(config.data_folder))
-
-
-def open_blocks(config: NodeConfig, scratch: Scratch, *, alone: bool) -> BlockStore:
-    """Open the node's blocks, including those that its folder already has.
-
-    Raises:
-        ConfigError: the folder cannot be used.
-    """
-    if config.data_folder is not None:  # data that has to last cannot be in memory
-        keep_mb = 0 if alone else config.disk_keep_mb  # a script has no other place for its data
-        return DiskBlockStore(config.data_folder, temporary=False, keep_mb=keep_mb)
-    disk = DiskBlockStore(scratch.path / "blocks", temporary=True)
-    return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
-
-
-def open_records(data_folder: Path | None) -> RecordStore:
-    """Open the records of this node's replica; the next node in the same folder continues them.
-
-    Raises:
-        ConfigError: the folder cannot be used.
-    """
-    if data_folder is None:
-        return MemoryRecordStore()
-    from map_reduce.records import disk as disk_records
-
-    make_private(data_folder)
-    # What a full disk holds can be useless after a restart, and records need a little room.
-    return disk_records.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
-
-
-def open_history(config: NodeConfig, scratch: Scratch, *, alone: bool) -> History:
-    """Open the history of ended jobs; a node in a script uses the user's own history."""
-    if config.data_folder is not None:
-        folder = config.data_folder / "history"
-    else:
-        folder = history_folder() if alone else scratch.path / "history"
-    return History(
-        folder,
-        jobs_max=config.history_jobs_max,
-        days_max=config.history_days_max,
-        later=alone,
-        command=command_here if alone else lambda: "",
-    )
-
-
-# ----------------------------------------------------------------------
-# Check whether this node sees the same files as a client.
-
-
-def sees(stamp: FileStamp) -> bool:
-    """Whether this node has the very same file at that path. It can have grown since."""
-    try:
-        here = os.stat(stamp.path)
-    except OSError:
-        return False
-    same = (here.st_dev, here.st_ino) == (stamp.device, stamp.inode)
-    as_it_was = (here.st_size, here.st_mtime_ns) == (stamp.size, stamp.mtime_ns)
-    return same and (as_it_was or here.st_size > stamp.size) and os.access(stamp.path, os.R_OK)
-
-
-DiskSteps = Generator[UseDisk, Any, Message]
-
-
-def answers_about_blocks(
-    store: BlockStore,
-    repair: Repair | LoneRepair,
-    carry_out: Callable[[DiskSteps], Any],
-    *,
-    submit: Callable[[str, BlockRef], object],
-    note_past: Callable[[Sequence[bytes]], object] = lambda lines: None,
-) -> RequestTable:
-    """Return the handlers for requests about blocks, and about the end of a job that has some.
-
-    Args:
-        carry_out: returns what handlers return for these steps.
-        submit: begins a job whose specification has come.
-        note_past: adds lines about ended jobs to the history.
-    """
-
-    def put_piece(message: PutPiece) -> DiskSteps:
-        if (refusal := repair.refuses(message.ref)) is not None:
-            return refusal
-        put = partial(store.put_piece, message.ref, message.offset, message.data)
-        try:
-            whole = yield UseDisk(put)
-        except (MapReduceError, OSError) as error:  # damaged data, or the disk is full
-            return No(f"piece not stored: {error}")
-        if whole and message.begins:
-            submit(names.job_of(message.ref.name), message.ref)
-        return PieceStored(whole)
-
-    def get_piece(message: GetPiece) -> DiskSteps:
-        read = partial(store.read, message.name, message.offset, message.length_bytes)
-        try:
-            return Piece(*(yield UseDisk(read)))
-        except BlockMissingError:
-            return NoBlock(message.name)
-
-    def end_job(message: EndJob) -> Message:
-        if message.past:
-            note_past([message.past])
-        repair.ended(EndedJob(message.job_id, message.blocks))
-        return Done()
-
-    return {
-        PutPiece: lambda m: carry_out(put_piece(m)),
-        GetPiece: lambda m: carry_out(get_piece(m)),
-        EndJob: end_job,
-        **dict.fromkeys((CompareArc, GetArcs, WhichMissing, DamagedBlock), repair.handle),
-    }
-
-
-def answers_about_records(keep: Callable[[Any], Any], deletions: Deletions) -> RequestTable:
-    """Return the handlers for requests about records. ``keep`` is that of the replica."""
-
-    def of_job(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
-        if deletions.is_forgotten(names.job_of(message.name)):
-            return No(f"the job of record {message.name} has ended, and its record was deleted")
-        return keep(message)
-
-    return {
-        **dict.fromkeys((GetReplica, ListRecords), keep),
-        **dict.fromkeys((GetRecord, PrepareRecord, AcceptRecord), of_job),
-    }
-
-
-# ----------------------------------------------------------------------
-
-
 DIRECTORY_INTERVAL_S = 1.0
 ATTEMPTS_PER_SLOT_MAX = 8
-
-OTHERS_ASKED_MAX = 3
-"""A node that returns asks so many nodes of its last ring, each for a second."""
-
-START_S_MAX = 3.0
-"""How long a node waits for the start of the nodes that it is to join."""
 
 
 class Node:
@@ -338,12 +161,24 @@ class Node:
             self.close()
             raise
 
-    # ------------------------------------------------------------------ life
-
     def _build(self, workers: Workplace | None) -> None:
         """Make all parts, from the outside in. Nothing runs or answers yet."""
-        config = self.config = settled(self.config)
-        cluster = self.cluster
+        self.config = settled(self.config)
+        # This decides what the node imports: the parts that deal with other nodes, or the few lines
+        # that replace them if there will never be any.
+        alone = self._alone and self.config.data_folder is None
+        scratch = self._open_resources(workers)
+        self._build_ring(alone)
+        self._build_storage(alone)
+        self._build_executor(scratch, alone)
+        self._build_repair(alone)
+        self._build_masters(alone)
+        self._jobs = JobsHere(self._masters, self._attempts)
+        self._answers = self._answer_table()
+
+    def _open_resources(self, workers: Workplace | None) -> Scratch:
+        """Open the port, the local stores and the workers. Returns the temporary folder."""
+        config, cluster = self.config, self.cluster
         address = self._transport.listen(Address(config.host, config.port))
         kept = open_records(config.data_folder)
         self._closers.callback(kept.close)
@@ -361,19 +196,28 @@ class Node:
         self._closers.callback(self._store.close)
         self.history = open_history(config, scratch, alone=self._alone)
         self._closers.callback(self.history.close)
-        self.outputs = TaskOutputs()
-        # This decides what the node imports: the parts that deal with other nodes, or the few lines
-        # that replace them if there will never be any.
-        alone = self._alone and config.data_folder is None
+        self._own = OwnReplica(address, kept)
+        return scratch
+
+    def _build_ring(self, alone: bool) -> None:
+        """Make the node's place in the ring, and its list of all nodes."""
+        config, cluster = self.config, self.cluster
         self._ring: Ring | LoneRing
         if alone:
-            from map_reduce.server.standalone import LoneRecords, LoneRepair, LoneRing
+            from map_reduce.server.standalone import LoneRing
 
             self._ring = LoneRing(self.peers, self._clock, cluster)
         else:
-            from map_reduce.server.clustered import Neighbourhood, ring_of
+            from map_reduce.server.clustered import ring_of
 
-            self._ring = ring = ring_of(self.peers, self._clock, cluster)
+            self._ring = ring_of(self.peers, self._clock, cluster)
+        self._directory = Directory(
+            self.peers, self._ring.members, config.slots, self._nodes_changed
+        )
+
+    def _build_storage(self, alone: bool) -> None:
+        """Make the services that read and write the ring's blocks and records."""
+        cluster, own = self.cluster, self._own
         self.blocks = RingBlocks(
             self.peers,
             self._ring.locate,
@@ -382,7 +226,6 @@ class Node:
             placing=Placing(lambda: [node.member for node in self._directory.nodes]),
             alone=alone,
         )
-        own = self._own = OwnReplica(address, kept)
         self.records = Records(
             peers=self.peers,
             clock=self._clock,
@@ -396,6 +239,11 @@ class Node:
             alone=alone,
         )
         self._closers.callback(self.records.close)
+
+    def _build_executor(self, scratch: Scratch, alone: bool) -> None:
+        """Make the part that runs attempts on this node."""
+        config, cluster = self.config, self.cluster
+        self.outputs = TaskOutputs()
         fetched = scratch.path / "fetched"  # made when it is needed
         folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
         room = self._room = DiskRoom(folders, config.disk_keep_mb)
@@ -431,12 +279,15 @@ class Node:
         )
         self._closers.callback(self._attempts.close)
         self._closers.callback(self.blocks.close)
-        self._directory = Directory(
-            self.peers, self._ring.members, config.slots, self._nodes_changed
-        )
+
+    def _build_repair(self, alone: bool) -> None:
+        """Make the parts that repair or delete stored data, and that notice problems."""
+        config, cluster, own, room = self.config, self.cluster, self._own, self._room
         self._near: Neighbourhood | None = None
         self.repair: Repair | LoneRepair
         if alone:
+            from map_reduce.server.standalone import LoneRecords, LoneRepair
+
             forget, changed = self._forget_job, self._block_changed
             self.repair = LoneRepair(
                 self.peers.member, self._store, self._clock, config, forget, changed, room
@@ -444,8 +295,10 @@ class Node:
             self._problems = self.repair.problems
             self._lone_records = LoneRecords(own, config)
         else:
+            from map_reduce.server.clustered import Neighbourhood
+
             self._near = Neighbourhood(
-                ring,
+                cast("Ring", self._ring),
                 self.peers,
                 self._clock,
                 cluster,
@@ -463,6 +316,10 @@ class Node:
             )
             self.repair = self._near.repair
             self._problems = self._near.health.problems
+
+    def _build_masters(self, alone: bool) -> None:
+        """Make the part that runs the masters of jobs."""
+        config, cluster, address = self.config, self.cluster, self.address
         around = Surroundings(
             me=self.peers,
             clock=self._clock,
@@ -483,14 +340,12 @@ class Node:
             node_silence_s_max=TASKS_SILENT_S,
             changes=self.changes,
             note_past=self.history.note,
-            final_value=self._final_value,
+            final_value=partial(final_value, self.history, self._own),
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < config.slots,
         )
         self._masters = Masters(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)
-        self._jobs = JobsHere(self._masters, self._attempts)
-        self._answers = self._answer_table()
 
     def _workplace(self, address: Address) -> Workplace:
         beginnings = prepare(str(address), self.cluster, self.config)
@@ -505,12 +360,8 @@ class Node:
         if self._near is None:
             self._enter_alone()
             return
-        from map_reduce.jobs.master.long_poll import (
-            Holds,  # late: see _build
-            holds_max,  # late: see _build
-        )
-        from map_reduce.server.bootstrap import NamedSeeds, join_or_found
-        from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
+        from map_reduce.jobs.master.long_poll import Holds, holds_max  # late: see _build
+        from map_reduce.server.joining import RingJoiner
 
         holds = self._holds = Holds(
             self.changes,
@@ -518,22 +369,20 @@ class Node:
             self._attempts.has_verdict,
             holds_max=holds_max(),
         )
-        near, ring = self._near, self._near.ring
-        last = near.headcount.last
-        if found:
-            join_or_found(
-                self.address, join, partial(self._join, ring), lambda: self._begin(ring, join)
-            )
-        elif join:
-            try:
-                self._join(ring, join, START_S_MAX)
-            except Refused:
-                if not self._return(ring, last):
-                    raise
-        elif not self._return(ring, last):
-            others = last.others(self.address, self.config.cluster_id)
-            self._begin(ring, others, last.cluster_id if others else "")
-        self._closers.callback(ring.leave)
+        near = self._near
+        joiner = RingJoiner(near.ring, self.peers, self.cluster, self.config, self._answer_requests)
+        joiner.enter(join, near.headcount.last, found=found)
+        self._closers.callback(near.ring.leave)
+        self._start_loops(near, join)
+        near.start_repair(self._closers)
+        self._closers.callback(holds.close)
+
+    def _start_loops(self, near: Neighbourhood, join: Sequence[Address]) -> None:
+        """Start a thread for each periodic task of a node in a ring."""
+        from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S  # late: see _build
+        from map_reduce.server.hostnames import NamedSeeds
+
+        ring = near.ring
         late = self._lateness.note
         loops = self._loops
         tasks: Mapping[str, LoopTask] = {
@@ -554,21 +403,9 @@ class Node:
             loop.start()
             self._closers.callback(loop.close)
         if self._alone:
-            shows = Loop("map-reduce-showing", self._showing())
+            shows = Loop("map-reduce-status-file", self._showing())
             shows.start()
             self._closers.callback(shows.close)
-        repair, care = near.repair, near.record_care
-        repairs = Loop("map-reduce-repair", (repair.step, ring.pause_s))
-        cares = Loop("map-reduce-record-care", (care.step, lambda: care.interval_s))
-        repairs.start()
-        cares.start()
-        # Run in reverse: records are moved, blocks are handed over, and then the node leaves the
-        # ring.
-        for end in (repair.hand_over, repairs.close, repair.stop):
-            self._closers.callback(end)
-        self._closers.callback(care.leave, self.config.handover_s_max)
-        for end in (cares.close, care.stop, holds.close):
-            self._closers.callback(end)
 
     def _enter_alone(self) -> None:
         self.peers.cluster_id = self.config.cluster_id or uuid.uuid4().hex
@@ -576,13 +413,13 @@ class Node:
         forget = self._lone_records.step, lambda: FORGET_INTERVAL_S
         tasks = *self._tasks().values(), forget, self._showing()
         # There is no other node, so none of these tasks has to wait, and one thread runs them all.
-        # It begins late, since a thread that has work keeps a script from its own.
+        # It begins late, since a thread that has work delays the script.
         rounds = Loop("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
 
     def _showing(self) -> LoopTask:
-        """Return the task that shows the jobs of a script to other programs of its user."""
+        """Return the task that publishes the jobs of a script for other programs of its user."""
         showing = Showing(self.handle, self.outputs)
         self._closers.callback(showing.close)
         return showing.step, lambda: SHOWING_S
@@ -594,58 +431,11 @@ class Node:
         rounds = self._jobs.rounds().items()
         return {name: (partial(step, steps), pause_s) for name, (steps, pause_s) in rounds}
 
-    def _return(self, ring: Ring, last: LastRing) -> bool:
-        """Join the node's last ring again, if some of its nodes are still there."""
-        for address in last.others(self.address, self.config.cluster_id)[:OTHERS_ASKED_MAX]:
-            try:
-                theirs = self.peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
-                if theirs.cluster_id == last.cluster_id:
-                    self._join(ring, [address])
-                    return True
-            except ClusterError as error:
-                log.info("not back in the last ring: %s", error)
-        return False
-
-    def _begin(self, ring: Ring, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
-        """Begin a ring. If one of ``seeds`` begins one too, the two rings merge."""
-        self.peers.cluster_id = self.config.cluster_id or cluster_id or uuid.uuid4().hex
-        ring.create(seeds)
-        self._answer_requests()
-
-    def _join(self, ring: Ring, seeds: Sequence[Address], start_s_max: float = 0.0) -> None:
-        self.peers.cluster_id = self._agree_with(seeds, start_s_max)
-        if self.config.cluster_id not in ("", self.peers.cluster_id):
-            raise ConfigError(
-                f"the cluster of {' and '.join(map(str, seeds))} is {self.peers.cluster_id}, "
-                f"but MR_CLUSTER_ID of this node is {self.config.cluster_id}"
-            )
-        self._answer_requests()
-        ring.join(seeds)
-
     def _answer_requests(self) -> None:
         if not self._answers_requests:  # a node can fail to join a ring, and then begin one
             to_hold = None if self._holds is None else self._holds.to_hold
             self._transport.serve(self.handle, to_hold)
             self._answers_requests = True
-
-    def _agree_with(self, seeds: Sequence[Address], start_s_max: float) -> str:
-        """Return the cluster id of the ring behind ``seeds``; its settings must equal this
-        node's."""
-        try:
-            seed, theirs = first_answer(self.peers, seeds, start_s_max=start_s_max)
-        except NoNodeError as error:
-            raise Refused(f"none of the nodes to join answers: {error}") from None
-        self._compare(seed, theirs)
-        return theirs.cluster_id
-
-    def _compare(self, seed: Address, theirs: Cluster) -> None:
-        if theirs.python != PYTHON:
-            raise ConfigError(
-                f"this node runs Python {PYTHON}, the ring of {seed} Python {theirs.python}; "
-                "functions can be sent only between equal minor versions"
-            )
-        if problem := self.cluster.differs_from(theirs.settings, f"on the ring of {seed}"):
-            raise ConfigError(problem)
 
     def close(self) -> None:
         """Leave the ring and end all parts, in the reverse order of their start."""
@@ -659,8 +449,6 @@ class Node:
     @property
     def address(self) -> Address:
         return self.peers.member.address
-
-    # ------------------------------------------------------------------ requests
 
     def handle(self, request: Request) -> Message:
         """Answer a request without waiting."""
@@ -708,28 +496,9 @@ class Node:
     def _forget_job(self, job_id: str, blocks: bool) -> None:
         self._jobs.end(job_id, blocks)
         if blocks:
-            self._note_untold_end(job_id)
+            if not self._alone:
+                record_unreported_end(self.history, self._own, job_id)
             self.records.bury_job(job_id)
-
-    def _note_untold_end(self, job_id: str) -> None:
-        """Note the job's end from its record, which is about to be deleted, because the master can
-        have died before it reported the end."""
-        if self._alone or self.history.knows(job_id):
-            return
-        try:
-            past = past_of_record(job_id, self._own.value_of(job_id))
-        except MapReduceError as error:
-            log.warning("the outcome of job %s is unknown: %s", job_id, error)
-            return
-        if past is not None:
-            self.history.note(past)
-
-    def _final_value(self, job_id: str) -> bytes | None:
-        """The value of an ended job's record, if this node has it. Only if the history has the same
-        end is it certain that a majority had accepted it."""
-        value = self._own.value_of(job_id)
-        past = past_of_record(job_id, value)
-        return value if past is not None and self.history.has(past) else None
 
     def _keep_record(self, message: Message) -> Message:
         reply = self.records.handle(message)
@@ -763,10 +532,8 @@ class Node:
         Raises:
             ClusterError: the node does not answer, although its certificates are valid.
         """
-        from map_reduce.server.health import (
-            Vitals,
-            have_ended,
-        )  # late: scripts' nodes are not asked
+        from map_reduce.server.health import have_ended  # late: scripts' nodes are not asked
+        from map_reduce.server.vitals import Vitals  # late: scripts' nodes are not asked
 
         me = identifier_bytes(self.peers.member.identifier)
         asked = Request(self.peers.cluster_id, None, FindSuccessor(me))
@@ -808,8 +575,6 @@ class Node:
     def _request_stop(self) -> Message:
         self.stop_requested.set()
         return Done()
-
-    # ------------------------------------------------------------------ loops
 
     def _count_nodes(self, near: Neighbourhood) -> None:
         self._directory.refresh()

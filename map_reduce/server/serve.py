@@ -1,9 +1,8 @@
-"""Run a node as its own process, until a signal, a request or its lifeline stops it."""
+"""Runs a node as its own process, until it is stopped."""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import dataclasses
 import faulthandler
 import logging
@@ -16,10 +15,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import AUTO, all_behind, await_name, own_addresses_of, own_host
+from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.hostnames import AUTO, all_behind, await_name, own_addresses_of, own_host
 from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_end
@@ -27,12 +27,12 @@ from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_en
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer
 
+log = logging.getLogger(__name__)
+
 OPEN_FILES_MAX = 8192
 """Each waiting client is a connection."""
 
 END_S_MAX = 6.0
-
-log = logging.getLogger(__name__)
 
 
 def serve(
@@ -120,8 +120,7 @@ def stop_s_max(config: NodeConfig) -> float:
 
 
 def end_within(seconds: float) -> None:
-    """End this process after this time, whatever it waits for. A supervisor would kill it soon
-    after, and report a failure."""
+    """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill it soon after, and report a failure."""
 
     def end() -> None:
         log.warning("stopping takes longer than %g s, so this node ends without the rest", seconds)
@@ -156,29 +155,3 @@ def _wait_for_end(stop: threading.Event) -> None:
         while os.read(0, 1):
             pass
     stop.set()
-
-
-# ----------------------------------------------------------------------
-# Return memory to the system that the C library holds but nothing uses.
-#
-# Many threads make and free messages of all sizes. Freed memory between two live objects stays with
-# the process: megabytes after some thousand jobs, although there are no more live objects than at
-# first. glibc returns such pages on request.
-
-
-TRIM_INTERVAL_S = 30.0
-
-
-class Allocator:
-    """The C library's allocator of this process. Does nothing unless the library is glibc."""
-
-    def __init__(self) -> None:
-        library = ctypes.CDLL(None) if sys.platform == "linux" else None
-        self._trim = getattr(library, "malloc_trim", None)
-        self._next_s = 0.0
-
-    def see_to(self, now_s: float) -> None:
-        """Return unused memory if it is time to do so again; takes milliseconds."""
-        if self._trim is not None and now_s >= self._next_s:
-            self._next_s = now_s + TRIM_INTERVAL_S
-            self._trim(0)

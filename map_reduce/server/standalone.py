@@ -1,8 +1,7 @@
-"""The parts of a node in a user's own script, which never has neighbours.
+"""Replaces the ring and the repair in a script's own node, which never has neighbours.
 
 Without neighbours, there is nothing to maintain, to copy or to move. What is left are a few rules
-about jobs that have ended, which this module shares with the repair of blocks and the care for
-records. It exists so that a short script need not import these two and the ring, which would take
+about jobs that have ended, which this module shares with the repair of blocks and the repair of records. It exists so that a short script need not import these two and the ring, which would take
 it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with a data folder.
 """
 
@@ -43,16 +42,16 @@ class LoneTransport:
         return address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """See the port."""
+        """Do nothing: no request can arrive."""
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         raise NotListening(f"{peer}: this node has no connections to others")
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
-        """See the port: nothing is sent."""
+        """Do nothing: there is no other node."""
 
     def close(self) -> None:
-        """See the port."""
+        """Do nothing: there are no connections."""
 
 
 class LoneRing:
@@ -66,7 +65,7 @@ class LoneRing:
 
     @cached_property
     def _whole(self) -> Ring:
-        from map_reduce.server.clustered import ring_of  # late: see the module's docstring
+        from map_reduce.server.clustered import ring_of  # late: for a quick start
 
         ring = ring_of(self._peers, self._clock, self._cluster)
         ring.create()
@@ -90,7 +89,7 @@ class LoneRing:
 
 class LoneRepair:
     """Deletes the blocks of ended jobs (the methods of :class:`~map_reduce.blocks.repair.Repair`
-    that this needs). There are no copies to care for."""
+    that this needs). There are no copies to repair."""
 
     def __init__(
         self,
@@ -137,7 +136,7 @@ class LoneRecords:
         self._has_begun = False
 
     def step(self) -> None:
-        """Forget old ones; not at the first call, when there are none."""
+        """Forget old records, except at the first call, when there are none."""
         if self._has_begun:
             from map_reduce.records.repair import forget_old  # late: short scripts do not need it
 

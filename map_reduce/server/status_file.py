@@ -1,4 +1,4 @@
-"""Let other programs see the jobs inside a script: through a file, while a page is open.
+"""Publishes the jobs of a script in a file, while a dashboard is open.
 
 A script's own node has no socket, so other programs cannot ask it. Instead, an open page touches a
 file in the user's state folder again and again, and each script that notices this writes down the
@@ -79,8 +79,7 @@ class JobPrints(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
-    """A script's description of itself. ``command`` starts it again, if known. ``prints`` also has
-    released jobs. ``ended``: the script has ended."""
+    """The contents of a script's status file. ``command`` starts the script again, if it is known. ``prints`` also has released jobs. ``ended``: the script has ended."""
 
     pid: int
     command: str
@@ -91,7 +90,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Showing:
-    """Writes the description of this script's jobs.
+    """Writes the status file of this script.
 
     Args:
         handle: the function with which the script's node answers requests.
@@ -225,8 +224,7 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def look(folder: Path) -> Iterator[ScriptJobs]:
-    """Yield the descriptions of scripts that have noticed an open page. Call this again at least
-    every other second.
+    """Yield the status of each script that has noticed an open dashboard. Call this again at least every other second.
 
     Raises:
         OSError: the folder cannot be written to.

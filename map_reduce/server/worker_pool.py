@@ -1,4 +1,4 @@
-"""Start a node's worker processes according to its settings.
+"""Starts a node's worker processes according to its settings.
 
 This module imports only what is needed to start the first worker: a script with an embedded node
 does its other imports while that process starts.
@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.util.fs import Scratch, make_private
-from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
+from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
+from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
     from map_reduce.messages import FileStamp
@@ -24,7 +26,7 @@ NICENESS = 5
 
 
 class Beginnings(NamedTuple):
-    """A node's temporary folder, and the template from which its workers are started."""
+    """The parts that exist before a node's pool: its temporary folder, and the spawner of its workers."""
 
     scratch: Scratch
     births: Births
@@ -35,8 +37,7 @@ class Beginnings(NamedTuple):
 
 
 class Elsewhere(NamedTuple):
-    """Workers on another cluster: their number, and whether they see the same files as a client.
-    Map outputs stay with them, and reduce tasks find them there."""
+    """Describes workers on another cluster: their number, and whether they see the same files as a client. Map outputs stay with them, and reduce tasks find them there."""
 
     slots: int
     sees: Callable[[Sequence[FileStamp]], bool]
@@ -61,7 +62,7 @@ def prepare(
     alone: bool = False,
     begun: Beginning | None = None,
 ) -> Beginnings:
-    """Begin to start the workers of the node at this address; or continue with what has ``begun``.
+    """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
 
     Args:
         alone: whether no neighbours wait for answers of this node. Then its workers have the
@@ -82,8 +83,8 @@ def prepare(
 
 
 def workplace(beginnings: Beginnings, config: NodeConfig) -> Workplace:
-    """Return the workplace. Its pool later closes the template of the workers."""
-    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: see the module's docstring
+    """Open the pool, which later closes the spawner."""
+    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
 
     pool = ProcessWorkerPool(
         config.slots, beginnings.births, tasks_per_worker_max=config.tasks_per_worker_max

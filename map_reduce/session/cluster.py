@@ -1,4 +1,4 @@
-"""A client's access to a cluster: its nodes, blocks, records and settings.
+"""Connects a client with a cluster.
 
 The cluster is either elsewhere (:func:`connect`) or a ring of one node in this process
 (:func:`map_reduce.session.embedded.embed`): the same node, whose handler is called directly.
@@ -25,8 +25,9 @@ from map_reduce.messages.identifiers import Address, Identifier, Member, distanc
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup, survey
-from map_reduce.server.bootstrap import first_answer
 from map_reduce.server.configs import ClusterConfig
+from map_reduce.server.contact import first_answer
+from map_reduce.session.waiter import Hearing
 from map_reduce.transport import Posted, Transport
 from map_reduce.transport.peers import AnswerTimes, Peers, perform
 from map_reduce.transport.threads import MonotonicClock, is_ip_address
@@ -54,52 +55,15 @@ FOLLOW_S_MIN, FOLLOW_S_MAX = 1.0, 60.0
 members, and if it has more."""
 
 FEW = 3
-"""With fewer members, those that are known could soon be gone."""
+"""With fewer members, all known ones could soon be gone."""
 
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
 it is not older than ``CAPACITY_HOLDS_S``."""
 
 
-class Hearing:
-    """Tells a waiting thread when to ask again: it listens, asks, and then pauses.
-
-    If nothing in this process reports changes, the node that is asked holds its answer until there
-    is news, as long as allowed and if it has room for that.
-
-    Args:
-        event: set at each change.
-        told: whether anything ever sets the event.
-    """
-
-    def __init__(self, event: threading.Event, *, told: bool) -> None:
-        self._event = event
-        self._told = told
-        self._held_by_s = math.inf  # a later answer was held for the whole time
-
-    def listen(self, hold_s_max: float) -> float:
-        """Let any change from now on end the next pause. Call this before asking. Returns how long
-        the node can hold its answer."""
-        self._event.clear()
-        hold_s = 0.0 if self._told else max(0.0, hold_s_max)
-        self._held_by_s = time.monotonic() + hold_s if hold_s else math.inf
-        return hold_s
-
-    @property
-    def was_held(self) -> bool:
-        """Whether the node held its answer for the whole time, so that it makes sense to ask again
-        at once."""
-        return time.monotonic() >= self._held_by_s
-
-    def pause(self, pause_s: float, pause_s_max: float) -> None:
-        """Wait until it makes sense to ask again: ``pause_s`` if nothing reports changes, otherwise
-        until the next change or for ``pause_s_max``."""
-        if not self.was_held:
-            self._event.wait(pause_s_max if self._told else pause_s)
-
-
 class Access:
-    """A cluster, as a client sees it. Safe to use from many threads.
+    """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe to use from many threads.
 
     Args:
         entries: addresses to start lookups from.
@@ -210,8 +174,7 @@ class Access:
         return perform(lookup(target, likeliest), self.peers.ask)
 
     def _line_of(self, place: Identifier) -> tuple[Member, ...]:
-        """Return what :meth:`locate` returns, often without a request. Nodes that store a block
-        need not be the latest ones at its place: the ring moves it to these."""
+        """Return the same as :meth:`locate`, often without a request. The list can be slightly stale: the ring moves a block to its right nodes later."""
         members = self.last_members
         if len(members) > LISTED_MAX or time.monotonic() > self._walked_s + CAPACITY_HOLDS_S:
             return self.locate(place)
@@ -290,7 +253,7 @@ class Access:
             self._unread.append((posted, again))
 
     def settle(self) -> None:
-        """Return when the nodes have carried out all requests. Call this before asking for jobs."""
+        """Return when the nodes have executed all posted requests. Call this before asking for jobs."""
         with self._lock:
             unread, self._unread = self._unread, []
         for posted, again in unread:
@@ -352,8 +315,7 @@ class Access:
         self._closers.callback(closer)
 
     def close(self) -> None:
-        """Close the access. It can be closed again; a fork of the process that made it does
-        nothing."""
+        """Close the session. A second call does nothing, and neither does a call in a fork of the process that opened it."""
         if os.getpid() == self._owner_pid:
             self._closed = True
             self._closers.close()
@@ -394,7 +356,8 @@ def connect_found(
         NoNodeError: see :func:`connect`.
         ConfigError: the certificates cannot be used.
     """
-    from map_reduce.server.discovery import CERTS_VARIABLE, certs_in_use, credentials
+    from map_reduce.server.discovery import certs_in_use
+    from map_reduce.server.tokens import CERTS_VARIABLE, credentials
     from map_reduce.transport.pyro import PyroTransport
 
     proof = credentials(certs or found.certs_folder, found.token_file)

@@ -1,4 +1,4 @@
-"""Run a node inside the user's own process: a ring of one node, and its client.
+"""Runs a node inside the user's own process: a ring of one node, with its client.
 
 The client calls the node's handler directly, in its own thread. So no deadline can pass while
 another thread of the script holds the interpreter's lock, and no other thread of the node needs
@@ -30,7 +30,7 @@ DECIDE_THE_START = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
 
 
 def begin() -> Beginning | None:
-    """Begin to start workers for :func:`embed`; None if :func:`embed` has to do it itself."""
+    """Start the interpreter of the fork server for :func:`embed`; None if :func:`embed` has to do that itself."""
     if not HAS_TEMPLATES or any(os.environ.get(name) for name in DECIDE_THE_START):
         return None
     try:
@@ -40,12 +40,12 @@ def begin() -> Beginning | None:
 
 
 def embed(cluster: ClusterConfig, config: NodeConfig, begun: Beginning | None = None) -> Access:
-    """Start a node in this process, and return the access of its client.
+    """Start a node in this process, and return the session of its client.
 
     Raises:
         ConfigError: a setting cannot be used.
     """
-    from dataclasses import replace  # late: see the module's docstring
+    from dataclasses import replace  # late: for a quick start
 
     from map_reduce.server.worker_pool import prepare, workplace
 
@@ -69,7 +69,7 @@ def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -
 def _access(cluster: ClusterConfig, config: NodeConfig, hire: Callable[[], Workplace]) -> Access:
     from map_reduce.server.node import Node
     from map_reduce.server.standalone import LoneTransport
-    from map_reduce.session.cluster import Access  # late: see the module's docstring
+    from map_reduce.session.cluster import Access  # late: for a quick start
     from map_reduce.transport.peers import Peers
 
     workers = hire()

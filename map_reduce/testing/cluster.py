@@ -24,9 +24,9 @@ from map_reduce.client.cluster.ring_report import RingReport, report_of_ring, re
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access, connect
-from map_reduce.session.local_cluster import NodeLaunch, NodeProcess, end_all
+from map_reduce.session.node_process import NodeLaunch, NodeProcess, end_all
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.fs import remove_abandoned
 

@@ -1,5 +1,4 @@
-"""Runs user code in worker processes, and handles user data there.
+"""Manages the processes in which user code runs.
 
-Start with ``workers/pool/pool.py``, which manages the processes. In a process, ``execution/attempt.py`` runs an attempt
-with ``execution/map/mapper.py``. ``execution/shuffle/keys.py`` explains how keys are compared.
+``pool/`` is the node's side; start with ``pool/pool.py``. ``child/`` runs in the processes, and the modules beside them are used by both sides. The package ``execution`` does the work of an attempt.
 """

@@ -28,9 +28,6 @@ macOS, system libraries start threads of their own."""
 
 END_WAIT_S = 5.0
 
-_STANDARD_STREAMS = 3
-_SIGKILL = 9
-
 _PATH_VARIABLE = "MAP_REDUCE_WORKER_PATH"
 
 # The import path is set before any import, so that no file in the current folder can replace a
@@ -44,7 +41,7 @@ _BOOT = (
 
 
 def inherited() -> tuple[object, ...]:
-    """The state that a new interpreter inherits from this process and keeps.
+    """Return the state that a new interpreter inherits from this process and keeps.
 
     It takes about 20 microseconds, once for each job.
     """
@@ -90,10 +87,6 @@ def environment_for(
     }
 
 
-def _command(module: str, given: tuple[int, ...]) -> list[str]:
-    return [sys.executable, "-c", _BOOT.replace("{module}", module), *map(str, given)]
-
-
 def start_interpreter(
     module: str,
     given: tuple[int, ...],
@@ -108,10 +101,10 @@ def start_interpreter(
     Raises:
         OSError: the interpreter cannot be started.
     """
-    import subprocess  # late: see Spawned
+    import subprocess  # late: a client of a cluster starts no interpreter
 
     return subprocess.Popen(
-        [*_command(module, given), *arguments],
+        [sys.executable, "-c", _BOOT.replace("{module}", module), *map(str, given), *arguments],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -120,78 +113,6 @@ def start_interpreter(
         start_new_session=True,
         **as_user,
     )
-
-
-class Spawned:
-    """What :func:`start_interpreter` returns, as far as a template needs it, but without
-    :mod:`subprocess`: importing that would delay the template by a tenth of its start.
-
-    Raises:
-        OSError: the interpreter cannot be started.
-        ValueError: its path or the name of a variable is empty.
-        NotImplementedError: this Python cannot start a session in this way, a standard stream is
-            closed, or there is no ``/proc``.
-    """
-
-    def __init__(
-        self, module: str, given: tuple[int, ...], output: int, environment: Mapping[str, str]
-    ) -> None:
-        if min(*given, output) < _STANDARD_STREAMS:
-            raise NotImplementedError("the script has closed a standard stream")
-        opened = _open_descriptors()
-        # Only copies stay open in the new program. They get free numbers, so none replaces another.
-        numbers = range(_STANDARD_STREAMS, _STANDARD_STREAMS + len(opened) + len(given))
-        copies = [number for number in numbers if number not in opened][: len(given)]
-        actions: list[tuple[Any, ...]] = [
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDWR, 0),
-            (os.POSIX_SPAWN_DUP2, output, 1),
-            (os.POSIX_SPAWN_DUP2, output, 2),
-            *((os.POSIX_SPAWN_DUP2, *pair) for pair in zip(given, copies, strict=True)),
-            *((os.POSIX_SPAWN_CLOSE, number) for number in opened if number >= _STANDARD_STREAMS),
-        ]
-        command = _command(module, tuple(copies))
-        self.pid = os.posix_spawn(
-            sys.executable, command, environment, file_actions=actions, setsid=True
-        )
-        self._status: int | None = None
-
-    def poll(self) -> int | None:
-        """Return the exit status if the process has ended, as in ``Popen.returncode``."""
-        return self._reap(os.WNOHANG)
-
-    def wait(self) -> int | None:
-        return self._reap(0)
-
-    def kill(self) -> None:
-        if self.poll() is None:  # until it is reaped, the number is its own
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, _SIGKILL)
-
-    def _reap(self, options: int) -> int | None:
-        if self._status is None:
-            try:
-                pid, status = os.waitpid(self.pid, options)
-            except ChildProcessError:  # the script ignores SIGCHLD, or has reaped it
-                pid, status = self.pid, 0
-            if pid:
-                self._status = os.waitstatus_to_exitcode(status)
-        return self._status
-
-
-def _open_descriptors() -> set[int]:
-    try:
-        return set(map(int, os.listdir("/proc/self/fd")))
-    except FileNotFoundError:
-        raise NotImplementedError("there is no /proc") from None
-
-
-def _start_template(
-    given: tuple[int, ...], output: int, environment: Mapping[str, str], as_user: Mapping[str, Any]
-) -> Spawned | Popen[bytes]:
-    if not as_user:
-        with contextlib.suppress(NotImplementedError, OSError, ValueError):  # Popen can do more
-            return Spawned("forkserver", given, output, environment)
-    return start_interpreter("forkserver", given, output, environment, as_user=as_user)
 
 
 def _unnamed_file() -> int:
@@ -205,9 +126,9 @@ def _unnamed_file() -> int:
 
 
 class Beginning:
-    """An interpreter that imports what a template needs, and then waits for orders.
+    """The interpreter of a fork server. It imports what workers need, and then waits for its options.
 
-    Its orders can be chosen later, but its environment and user cannot.
+    Its options can be chosen later, but its environment and user cannot.
 
     Args:
         origin: what :func:`inherited` returned before the environment was read. Another thread can
@@ -237,7 +158,9 @@ class Beginning:
             given.callback(os.close, lifeline)
             undo.callback(os.close, ours)
             ends = theirs.fileno(), lifeline
-            self.process = _start_template(ends, self.errors, environment, as_user)
+            self.process = start_interpreter(
+                "forkserver", ends, self.errors, environment, as_user=as_user
+            )
             self._undo = undo.pop_all()
 
     def is_like(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:

@@ -1,21 +1,18 @@
-"""Defines what a node needs of its worker processes, and what passes between it and them.
+"""Defines the interface between a node and its pool of workers.
 
 Like the modules of ``messages``, this has no ``from __future__ import annotations``: see
 ``messages/base.py``.
 """
 
-import functools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
-from map_reduce.errors import ProtocolError
 from map_reduce.messages import names
-from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
@@ -26,9 +23,6 @@ from map_reduce.messages.work import (
     StartAttempt,
     WrittenLine,
 )
-from map_reduce.workers.sockets import Socket
-
-T = TypeVar("T")
 
 Made = Path | bytes | None
 """An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;
@@ -130,7 +124,7 @@ def output_in(folder: Path, number: int) -> Path:
 
 
 def note_in(folder: Path, number: int) -> Path:
-    """The file where a careful attempt notes each record (``execution/failures.py``)."""
+    """The file where a traced attempt notes each record (``trace_file.py``)."""
     return folder / f"note-{number}"
 
 
@@ -138,195 +132,3 @@ def matches(attempt: AttemptId, job_id: str, *further: str | int) -> bool:
     """Whether the fields of the attempt's id begin with these values."""
     wanted = job_id, *further
     return msgspec.structs.astuple(attempt)[: len(wanted)] == wanted
-
-
-# ----------------------------------------------------------------------
-# Messages between the daemon and a worker process. For printed lines see ``capture.py``.
-#
-# A frame is a length (4 bytes, big-endian) and a msgpack array whose first element names its
-# type. Both ends decode strictly. The daemon unpickles nothing: functions, data and exceptions
-# are opaque bytes here, as they are between nodes.
-
-
-FRAME_BYTES_MAX = 256 << 20
-"""A longer frame is an error. Large data is sent as a file instead."""
-
-REPORT_INTERVAL_S = 0.2
-"""How often a process reports the progress of its attempt."""
-
-_LENGTH_BYTES = 4
-
-_RECEIVE_BYTES = 1 << 16
-"""For each read. For larger ones malloc would get pages from the kernel each time."""
-
-
-class _Frame(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Base class of all messages."""
-
-
-# ------------------------------------------------------------------ to the worker process
-
-
-class Run(_Frame, frozen=True):
-    """Run this attempt."""
-
-    number: int  # identifies the attempt in the process's reports
-    order: StartAttempt
-    local: LocalInput
-    folder: Path  # the process's own
-
-
-class Recall(_Frame, frozen=True):
-    """Ask for an attempt back if it has not begun. There is always an answer."""
-
-    number: int
-
-
-# ------------------------------------------------------------------ from the worker process
-
-
-class Ready(_Frame, frozen=True):
-    """The process has imported everything and is ready for an attempt."""
-
-
-class Imported(_Frame, frozen=True):
-    """Loading the job's functions took long, and has imported these modules, after the job had set
-    these environment variables."""
-
-    names: tuple[str, ...]
-    variables: dict[str, str | None]
-
-
-class Report(_Frame, frozen=True):
-    """The progress of the running attempt."""
-
-    number: int  # the number in Run
-    records: int
-    bytes_in: int
-    current: str  # where it is, for users: "line 12 of a.txt"
-    written: int = 0  # the process's output up to here is from this attempt or earlier ones
-
-
-class GaveBack(_Frame, frozen=True):
-    """The running attempt will not map the rest of its records. Repeated when it ends."""
-
-    number: int  # the number in Run
-    rest: Rest
-
-
-class Recalled(_Frame, frozen=True):
-    """The answer to Recall: the attempt is ``given_back`` and will not begin here, or it has
-    begun."""
-
-    number: int
-    given_back: bool
-
-
-class Ended(_Frame, frozen=True):
-    """The attempt has ended. Attempts end in the order in which they came.
-
-    ``output``: whether there is a file at Run's path. ``recycle``: why this process must not be
-    used again, or "". ``small``: the output itself, if it is not in a file. ``written``: see
-    Report.
-    """
-
-    number: int
-    outcome: Outcome
-    output: bool
-    recycle: str
-    small: Annotated[bytes, msgspec.Meta(max_length=SMALL_BYTES_MAX)] | None = None
-    written: int = 0
-
-
-ToWorker = Run | Recall
-FromWorker = Ready | Imported | Report | GaveBack | Recalled | Ended
-_encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
-
-
-def framed(message: _Frame) -> bytes:
-    """Encode one frame.
-
-    Raises:
-        ProtocolError: the frame is longer than FRAME_BYTES_MAX, or has text that is not Unicode.
-    """
-    try:
-        body = _encoder.encode(message)
-    except UnicodeEncodeError as error:
-        raise ProtocolError(f"{type(message).__name__} holds text that is not Unicode") from error
-    if len(body) > FRAME_BYTES_MAX:
-        raise ProtocolError(
-            f"{type(message).__name__} has {len(body)} bytes; at most {FRAME_BYTES_MAX} travel"
-        )
-    return len(body).to_bytes(_LENGTH_BYTES, "big") + body
-
-
-class FrameReader(Generic[T]):
-    """Cuts a stream of bytes into messages of the type that ``decoder`` knows."""
-
-    def __init__(self, decoder: msgspec.msgpack.Decoder[T]) -> None:
-        self._decoder = decoder
-        self._buffer = bytearray()
-
-    def receive(self, sock: Socket) -> bool:
-        """Read from ``sock``, and wait only as long as it does. Returns False at its end.
-
-        Raises:
-            BlockingIOError: there is nothing to read, and the socket does not wait.
-        """
-        try:
-            data = sock.recv(_RECEIVE_BYTES)
-        except ConnectionError:
-            return False
-        self.take(data)
-        return bool(data)
-
-    def take(self, data: bytes) -> None:
-        """Add bytes that were received."""
-        self._buffer += data
-
-    def messages(self) -> Iterator[T]:
-        """Yield the complete messages.
-
-        Raises:
-            ProtocolError: the bytes are no valid message.
-        """
-        while len(self._buffer) >= _LENGTH_BYTES:
-            length = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
-            if length > FRAME_BYTES_MAX:
-                raise ProtocolError(f"a frame of {length} bytes; at most {FRAME_BYTES_MAX} travel")
-            end = _LENGTH_BYTES + length
-            if len(self._buffer) < end:
-                return
-            body = bytes(self._buffer[_LENGTH_BYTES:end])
-            del self._buffer[:end]
-            try:
-                message = self._decoder.decode(body)
-            except NOT_DECODABLE as error:
-                raise ProtocolError(f"a frame that is no message: {error}") from error
-            yield message
-
-
-def worker_side() -> FrameReader[ToWorker]:
-    """Reads the messages to a worker process."""
-    return FrameReader(_decoder(ToWorker))
-
-
-def daemon_side() -> FrameReader[FromWorker]:
-    """Reads the messages from a worker process."""
-    return FrameReader(_decoder(FromWorker))
-
-
-def _decoder(messages: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgpack_decoder(messages, _from_bytes)
-
-
-@functools.lru_cache(maxsize=8)
-def _path(path: bytes) -> Path:
-    return Path(path.decode("utf-8", "surrogateescape"))
-
-
-def _from_bytes(kind: type, data: Any) -> Any:
-    """Decode a path. Paths are sent as bytes, since they need not be valid text."""
-    if kind is Path and type(data) is bytes:
-        return _path(data)
-    raise TypeError(f"{type(data).__name__} for {kind.__name__}")

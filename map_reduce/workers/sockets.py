@@ -1,4 +1,4 @@
-"""The sockets between a node, its template and its workers.
+"""Provides the Unix sockets between a node and its child processes.
 
 They are those of ``_socket``, the compiled base of :mod:`socket`. That module adds nothing that is
 needed here, and importing it would take a script and its template a twentieth of their start.

@@ -19,7 +19,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.server.node import answers_about_blocks
+from map_reduce.server.handlers import answers_about_blocks
 from map_reduce.testing.simulator.world import SECOND_US, Sleep, VirtualProcess
 from map_reduce.transport import Ask, translated
 from simulation.blocks.disk import Disk, Store

@@ -15,7 +15,7 @@ from map_reduce.blocks import store
 from map_reduce.blocks.store import DiskBlockStore, DiskEndedJobs, DiskRoom, DiskSpace
 from map_reduce.errors import ConfigError
 from map_reduce.messages import BlockRef
-from map_reduce.server.node import open_records
+from map_reduce.server.stores import open_records
 from map_reduce.util.fs import folder_inside, make_private
 
 

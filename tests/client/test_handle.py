@@ -18,7 +18,8 @@ from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.session.cluster import Access, Hearing
+from map_reduce.session.cluster import Access
+from map_reduce.session.waiter import Hearing
 
 DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)
 HELD_S = HOLD_S_MAX - 1.0

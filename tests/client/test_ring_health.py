@@ -18,8 +18,7 @@ from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progr
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.invariants import Census
-from map_reduce.server import bootstrap
-from map_reduce.session import cluster
+from map_reduce.server import contact
 
 JOB = "0123456789abcdef"
 A, B = (Member(Address("n", port), 1) for port in (1, 2))
@@ -129,8 +128,8 @@ def test_a_time_or_number_that_makes_no_sense_is_refused(wrong: dict[str, Any]) 
 
 
 def test_ping_soon_gives_up_a_node_that_is_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "CLUSTER_SILENT_S", float("inf"))
-    monkeypatch.setattr(bootstrap, "CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(contact, "CLUSTER_SILENT_S", float("inf"))
+    monkeypatch.setattr(contact, "CONNECT_TIMEOUT_S", 0.1)
     monkeypatch.setattr(commands, "PING_S_MAX", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         address = f"127.0.0.1:{frozen.getsockname()[1]}"

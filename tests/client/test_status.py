@@ -48,7 +48,7 @@ def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
 def test_a_node_answers_with_each_field() -> None:
     [made] = [
         call
-        for call in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(Node._about))))
+        for call in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(Node._status))))
         if isinstance(call, ast.Call) and ast.unparse(call.func) == "NodeStatus"
     ]
     assert {keyword.arg for keyword in made.keywords} == {*NodeStatus.__struct_fields__}

@@ -36,7 +36,7 @@ from map_reduce.transport.channel import (
 )
 from map_reduce.transport.credentials import BulkPlane, Rejected, _check_hello, caller_of
 from map_reduce.transport.wire import THIS_PROCESS, Caller, Role, answer, refusal
-from map_reduce.workers.protocol import daemon_side
+from map_reduce.workers.frames import daemon_side
 
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())
 NODE = Caller(Role.NODE, "n1", frozenset({"127.0.0.1"}))

@@ -23,7 +23,8 @@ from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.blocks import ListRecords, RecordLines, Replica
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.paxos import Birth
-from map_reduce.session.cluster import Access, Hearing
+from map_reduce.session.cluster import Access
+from map_reduce.session.waiter import Hearing
 
 ITEMS = 40
 WAIT_S = 30.0

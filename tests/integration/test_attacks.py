@@ -21,7 +21,7 @@ from certificate_folders import FOREIGN_AUTHORITY, make_folder
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.messages import GetPiece, NoBlock, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.shipping import items
 from map_reduce.transport.pyro import PyroTransport

@@ -32,9 +32,8 @@ from map_reduce.errors import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
-from map_reduce.server.discovery import credentials
 from map_reduce.server.node import Node
-from map_reduce.session import cluster
+from map_reduce.server.tokens import credentials
 from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = pytest.mark.long
@@ -220,7 +219,7 @@ def test_no_node_answers(capsys):
 
 
 def test_somebody_who_never_answers(monkeypatch):
-    monkeypatch.setattr(cluster, "CLUSTER_SILENT_S", 1.0)
+    monkeypatch.setattr("map_reduce.server.contact.CLUSTER_SILENT_S", 1.0)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen()

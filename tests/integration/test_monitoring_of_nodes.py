@@ -13,7 +13,7 @@ from memory_ring import MemoryRing
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import Unreachable
 from map_reduce.server import node as node_module
-from map_reduce.session.local_cluster import NodeLaunch, end_all
+from map_reduce.session.node_process import NodeLaunch, end_all
 
 
 def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:

@@ -19,8 +19,8 @@ from map_reduce.client.cluster.status import cluster_status
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.discovery import credentials
 from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.workers.pool.spawner import HAS_TEMPLATES

@@ -122,7 +122,7 @@ def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_a
 def test_a_node_returns_to_its_ring_whomever_it_is_told_to_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.server.node.START_S_MAX", 0.1)
+    monkeypatch.setattr("map_reduce.server.joining.START_S_MAX", 0.1)
     network = MemoryNetwork()
     nodes: list[Node] = []
 

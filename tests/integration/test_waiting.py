@@ -24,8 +24,8 @@ from map_reduce.job import Job
 from map_reduce.jobs.master import long_poll
 from map_reduce.messages import GetCheck, GetJob, JobStatus, Message, Ping, Pong
 from map_reduce.server.configs import NodeConfig
-from map_reduce.server.discovery import credentials
 from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport

@@ -6,7 +6,7 @@ import threading
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.jobs.master.context import Changes
-from map_reduce.session.cluster import Hearing
+from map_reduce.session.waiter import Hearing
 
 LONG_S = 60.0
 

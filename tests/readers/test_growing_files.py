@@ -17,7 +17,7 @@ from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_pla
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError
 from map_reduce.job import Files
-from map_reduce.server.node import sees
+from map_reduce.server.shared_files import sees
 
 
 @pytest.fixture

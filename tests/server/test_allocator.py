@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from map_reduce.server.serve import TRIM_INTERVAL_S, Allocator
+from map_reduce.server.allocator import TRIM_INTERVAL_S, Allocator
 
 HOLED = """
 import ctypes, sys
-from map_reduce.server.serve import Allocator
+from map_reduce.server.allocator import Allocator
 
 allocator = Allocator()
 if allocator._trim is None:

@@ -10,15 +10,13 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ConfigError, Refused
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import (
+from map_reduce.server.bootstrap import TURN_S, in_turn, join_or_found
+from map_reduce.server.hostnames import (
     NAME_S_MAX,
     SEEDS_AT_A_TIME,
-    TURN_S,
     NamedSeeds,
     all_behind,
     await_name,
-    in_turn,
-    join_or_found,
     own_addresses_of,
     own_host,
 )

@@ -13,13 +13,8 @@ import pytest
 
 from map_reduce.blocks.store import DiskRoom, DiskSpace
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.health import (
-    STUCK_AFTER_S,
-    TOLD_AFTER_S,
-    Headcount,
-    NodeHealth,
-    in_days,
-)
+from map_reduce.server.health import STUCK_AFTER_S, TOLD_AFTER_S, NodeHealth, in_days
+from map_reduce.server.node_count import Headcount
 
 A, B, C, D = (Member(Address("n", port), 1) for port in range(1, 5))
 MIB = 1 << 20

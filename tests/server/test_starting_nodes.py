@@ -17,8 +17,8 @@ from map_reduce.messages import Cluster, GetCluster, Message, No, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring import service
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.discovery import credentials
 from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
 from map_reduce.transport.pyro import PyroTransport
 
 ANYWHERE = Address("127.0.0.1", 0)

@@ -11,7 +11,7 @@ import pytest
 from certificate_folders import make_folder
 
 from map_reduce.errors import ConfigError
-from map_reduce.server.discovery import credentials, token_path, user_token
+from map_reduce.server.tokens import credentials, token_path, user_token
 from map_reduce.transport.credentials import Certificates, Token
 
 

@@ -10,7 +10,7 @@ from map_reduce import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NICENESS, prepare, workplace
-from map_reduce.workers.launch import Limits
+from map_reduce.workers.confinement import Limits
 
 
 def test_every_setting_of_workers_reaches_them() -> None:

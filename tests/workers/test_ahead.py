@@ -29,9 +29,10 @@ from worker_orders import (
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, objects, process_settings, rebuild
 from map_reduce.shipping.bundle import _begun_by
+from map_reduce.workers.frames import Imported
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool import spawner
-from map_reduce.workers.protocol import Imported, JobKey
+from map_reduce.workers.pool import forkserver_client, spawner
+from map_reduce.workers.protocol import JobKey
 
 pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
 
@@ -98,7 +99,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         monkeypatch.setattr(spawner, "AHEAD_MAX", 1)
         wait_for(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
-        monkeypatch.setattr(spawner, "_installed_at", lambda: "a package was updated")
+        monkeypatch.setattr(forkserver_client, "_installed_at", lambda: "a package was updated")
         assert not is_ahead(b"two", "2")
 
 
@@ -144,7 +145,7 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         def end(self) -> None:
             pass
 
-    monkeypatch.setattr(spawner, "Template", Recorded)
+    monkeypatch.setattr(forkserver_client, "Template", Recorded)
     births = spawner.Births(Launch("", 0, scratch), of_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
         births.learn(JobKey(f"job {job}", b""), Imported((module,), {}))

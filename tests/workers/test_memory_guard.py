@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.util.machine import MemoryRoom, Room
-from map_reduce.workers.memory_limits import (
+from map_reduce.workers.oom_guard import (
     Greediest,
     OneProcessor,
     Warden,

@@ -42,7 +42,7 @@ from worker_orders import (
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.pool import handle, idle, spawner
-from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 from map_reduce.workers.protocol import Assignment, Made
 
@@ -425,7 +425,9 @@ def test_processes_that_do_not_start_are_told_of_and_not_tried_for_ever(
     for part in ("no worker process could be started", "no memory for that", "status 9", NODE):
         assert part in failed.failure.message
     assert (failed.failure.kind, failed.retry) == ("JobError", True)
-    calls_max = 1 + 2 * slot.START_TRIES  # a template; each time one to use, and one in reserve
+    calls_max = (
+        1 + 2 * pool_slot.START_TRIES
+    )  # a template; each time one to use, and one in reserve
     assert 1 < len(calls.read_text().split()) <= calls_max
 
 
@@ -433,7 +435,7 @@ def test_a_process_that_does_not_get_ready_is_ended(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _python_that(tmp_path, monkeypatch, "exec sleep 1000")
-    monkeypatch.setattr(slot, "START_WAIT_S", 0.05)
+    monkeypatch.setattr(pool_slot, "START_WAIT_S", 0.05)
     with process_pool(scratch, warm=0) as pool:
         failed = start(pool, order(the_list, [])).failed()
     assert "not ready within 0.05 s" in failed.failure.message

@@ -38,8 +38,8 @@ from worker_orders import (
 
 from map_reduce.util.machine import MemoryRoom, Room, memory_of
 from map_reduce.workers.child.forkserver import _Worker
-from map_reduce.workers.pool import handle, idle, spawner
-from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool import forkserver_client, handle, idle, spawner
+from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
@@ -205,9 +205,9 @@ def test_a_template_that_is_suspended_is_replaced(
         former = template_of(process_of(pool))
         os.kill(former, signal.SIGSTOP)
         with monkeypatch.context() as patch:
-            patch.setattr(slot, "START_WAIT_S", 0.1)
-            patch.setattr(slot, "START_TRIES", 1)
-            patch.setattr(spawner, "BIRTH_WAIT_S", 0.0)
+            patch.setattr(pool_slot, "START_WAIT_S", 0.1)
+            patch.setattr(pool_slot, "START_TRIES", 1)
+            patch.setattr(forkserver_client, "BIRTH_WAIT_S", 0.0)
             for worker in workers_of():
                 worker.kill()
             wait_for(lambda: not any(child.is_there() for child in pool._reserve._clean))
@@ -220,7 +220,7 @@ def test_a_template_that_is_suspended_is_replaced(
     ("custom", "says"),
     [
         ("import threading; threading.Thread(target=threading.Event().wait).start()", "threads"),
-        ("import os, sys; 'template' in ' '.join(sys.orig_argv) and os._exit(7)", "status 7"),
+        ("import os, sys; 'forkserver' in ' '.join(sys.orig_argv) and os._exit(7)", "status 7"),
     ],
 )
 def test_without_a_template_each_worker_is_an_interpreter(
@@ -301,13 +301,7 @@ def _session(index: int, item: Any) -> Any:
     yield "forked", "forkserver" in " ".join(template.cmdline())
 
 
-@pytest.mark.parametrize("refusal", [None, NotImplementedError, OSError, ValueError])
-def test_a_template_has_its_own_session_however_it_is_started(scratch, monkeypatch, refusal):
-    def refuse(*given: Any, **named: Any) -> int:
-        raise refusal
-
-    if refusal is not None:
-        monkeypatch.setattr(os, "posix_spawn", refuse)
+def test_a_template_has_its_own_session(scratch):
     with process_pool(scratch) as pool:
         assert run(pool, _session, [0]) == {"own session": [True], "forked": [True]}
 

@@ -26,7 +26,7 @@ from worker_orders import (
 )
 
 from map_reduce.messages import Failed, Outcome
-from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.long
@@ -39,8 +39,8 @@ order = partial(worker_orders.order, together=True)
 @pytest.fixture(autouse=True)
 def _whatever_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No attempt is too long to have another wait behind it, so that no test depends on time."""
-    monkeypatch.setattr(slot, "BRISK_S", AGES_S)
-    monkeypatch.setattr(slot, "LONG_S", AGES_S)
+    monkeypatch.setattr(pool_slot, "BRISK_S", AGES_S)
+    monkeypatch.setattr(pool_slot, "LONG_S", AGES_S)
 
 
 @pytest.fixture
@@ -197,9 +197,9 @@ def test_a_next_one_that_is_stopped_just_as_it_begins_is_ended(
         return []
 
     pids = []
-    wait = slot.Slot._wait
+    wait = pool_slot.Slot._wait
 
-    def wait_late(self: slot.Slot, timeout_s: float | None) -> Any:
+    def wait_late(self: pool_slot.Slot, timeout_s: float | None) -> Any:
         if self._told is not None and not pids:
             gate.wait()
             let_on(way_on)
@@ -212,7 +212,7 @@ def test_a_next_one_that_is_stopped_just_as_it_begins_is_ended(
     present = start(pool, order(held(gate, way_on), [0], task=101))
     stopped = start(pool, order(hold_the_lock, [0], task=0))
     ends = [start(pool, order(where, [0], task=number)) for number in (1, 2)]
-    monkeypatch.setattr(slot.Slot, "_wait", wait_late)
+    monkeypatch.setattr(pool_slot.Slot, "_wait", wait_late)
     let_on(way_on)
     assert [pid_of(present.outcome())] == pids
     assert pids[0] not in {pid_of(ended.outcome()) for ended in ends}
@@ -255,7 +255,7 @@ def test_the_present_one_runs_out_of_time_alone(
 def test_none_waits_behind_a_long_one(
     scratch: Path, gate: Gate, way_on: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slot, "LONG_S", 0.02)
+    monkeypatch.setattr(pool_slot, "LONG_S", 0.02)
     other_gate, other_way = Gate(tmp_path / "other gate"), Gate(tmp_path / "other way")
     with process_pool(scratch, slots=2, warm=2) as pool:
         first = start(pool, order(held(gate, way_on), [0], task=100))
@@ -293,7 +293,7 @@ def test_every_attempt_is_answered_once_whatever_crosses(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, long_s: float
 ) -> None:
     """With 0 s all that a process was told of is asked for at once, as it begins perhaps."""
-    monkeypatch.setattr(slot, "LONG_S", long_s)
+    monkeypatch.setattr(pool_slot, "LONG_S", long_s)
 
     def now_and_then(index: int, item: int) -> Any:
         if item % 50 == 33:

@@ -13,8 +13,8 @@ import pytest
 from worker_orders import order, process_pool, run, start
 
 from map_reduce.messages import Failed
+from map_reduce.workers.confinement import Limits
 from map_reduce.workers.interpreter import without_secrets
-from map_reduce.workers.launch import Limits
 
 SECRETS = {
     "MAP_REDUCE_TOKEN_FILE": "/home/a/token",

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.workers.crashes import Note, Noted, read_note
+from map_reduce.workers.trace_file import Note, Noted, read_note
 
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=100), min_size=1))

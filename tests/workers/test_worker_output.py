@@ -104,7 +104,7 @@ def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPo
 def test_much_is_heard_whole_and_takes_no_room_for_long(
     pool: ProcessWorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.workers.capture.FREED_BYTES", 1 << 20)
+    monkeypatch.setattr("map_reduce.workers.pool.output_reader.FREED_BYTES", 1 << 20)
 
     def say(index: int, item: Any) -> Any:
         print("x" * 3_000_000)

@@ -15,8 +15,8 @@ from worker_orders import order, the_list
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import Checked
 from map_reduce.messages.local_files import LocalInput, LocalSource
-from map_reduce.workers import protocol
-from map_reduce.workers.protocol import (
+from map_reduce.workers import frames
+from map_reduce.workers.frames import (
     Ended,
     FromWorker,
     Ready,
@@ -86,7 +86,7 @@ def test_an_announced_length_is_bounded() -> None:
 
 
 def test_a_frame_that_is_too_long_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "FRAME_BYTES_MAX", 100)
+    monkeypatch.setattr(frames, "FRAME_BYTES_MAX", 100)
     with pytest.raises(ProtocolError, match="at most 100"):
         framed(Report(1, 2, 3, "x" * 100))
 

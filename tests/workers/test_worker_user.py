@@ -19,8 +19,8 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages import MapOutput
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
-from map_reduce.workers.crashes import read_note
-from map_reduce.workers.launch import WorkerUser
+from map_reduce.workers.trace_file import read_note
+from map_reduce.workers.user import WorkerUser
 
 NOBODY = pwd.getpwuid(65534).pw_name if os.getuid() == 0 else ""
 

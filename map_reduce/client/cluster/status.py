@@ -47,7 +47,7 @@ def open_cluster(
 ) -> Access:
     """Return a client's access to the cluster at ``address``, or to the one that is discovered.
 
-    ``silent_s_max``: see :func:`~map_reduce.server.bootstrap.first_answer`.
+    ``silent_s_max``: see :func:`~map_reduce.server.contact.first_answer`.
 
     Raises:
         NoNodeError: there is no cluster.

@@ -1,129 +1,45 @@
 """Runs the template: a process that imports what a worker needs, and forks workers on request.
 
-``workers/pool/spawner.py`` explains the purpose and draws the messages. The template has one thread and
+``workers/pool/forkserver_client.py`` explains the purpose and draws the messages. The template has one thread and
 runs no user code. Otherwise its forks would inherit locks that are never released, and other
 leftovers. So it counts its threads before each fork, and ends if it has more than one.
 
 An ended worker stays a zombie until its group is killed and it is reaped, in one step. So its
 number cannot belong to another process while it is used.
-
-**Packages are imported ahead.** Each job has processes of its own, and importing pandas or torch
-takes seconds of processor time in each of them. So once two jobs have needed the same packages,
-another template imports them, and the processes of further such jobs are its forks. Only packages
-that the script itself has imported count, and no module of the user: a job finds nothing that it
-would not find in the script. On a cluster, the scripts of these jobs must have imported the same
-packages, and set the same environment variables, which packages can read on import.
-
-A fork copies one thread only, and others could hold a lock that is then never released. Numeric
-libraries start threads when they are imported, but end them before each fork. If other threads are
-left after one, the template is not used.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 import os
 import select
 import signal
 import sys
 import time
-from collections.abc import Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 
 from map_reduce.util.environment import set_variables
 from map_reduce.util.machine import MemoryRoom, memory_of
-from map_reduce.workers.child.worker import LaunchOptions, die_with, rehearse, work
-from map_reduce.workers.launch import (
+from map_reduce.workers.child.preload import draw_anew, import_ahead, is_alone
+from map_reduce.workers.child.worker import LaunchOptions, die_with, work
+from map_reduce.workers.exit_status import EXIT_NOT_ALONE, EXIT_NOT_BORN
+from map_reduce.workers.forkserver_protocol import (
     BORN,
     DESCRIPTORS_PER_FORK,
     ENDED,
-    EXIT_NOT_ALONE,
-    EXIT_NOT_BORN,
     FORK,
     GREEDY,
     ORDERS_BYTES_MAX,
     SAID_BYTES_MAX,
     SERVING,
-    signal_group,
 )
-from map_reduce.workers.memory_limits import Warden, greediest_of
+from map_reduce.workers.oom_guard import Warden, greediest_of
+from map_reduce.workers.process import signal_group
 from map_reduce.workers.sockets import Socket, receive_descriptors
-
-FORK_WELL = frozenset({"jemalloc_bg_thd"})
-"""Names of threads whose library prepares for forks, and starts them again if needed."""
-
-_generators: list[Any] = []
-"""Random generators that packages have made without a seed."""
-
-
-def import_ahead(names: Sequence[str]) -> None:
-    """Import these modules, as far as possible, and let their threads end."""
-    import random  # late: most templates import no packages
-
-    seed: Any = random.Random.seed
-
-    def noted(generator: Any, a: Any = None, *more: Any) -> None:
-        if a is None:
-            _generators.append(generator)
-        seed(generator, a, *more)
-
-    random.Random.seed = noted  # type: ignore[method-assign, assignment]
-    try:
-        for name in names:
-            try:
-                importlib.import_module(name)
-            except (Exception, SystemExit):  # noqa: BLE001, S112  the job will get the same error
-                continue
-    finally:
-        random.Random.seed = seed  # type: ignore[method-assign]
-    if not (pid := os.fork()):
-        os._exit(0)
-    os.waitpid(pid, 0)
-
-
-def is_alone() -> bool:
-    """Whether a fork of this process is as good as new: no thread is left that it would miss."""
-    threads = os.listdir("/proc/self/task")
-    if len(threads) == 1:
-        return True
-    main = str(os.getpid())
-    return all(thread == main or _name_of_thread(thread) in FORK_WELL for thread in threads)
-
-
-def _name_of_thread(thread: str) -> str:
-    try:
-        with open(f"/proc/self/task/{thread}/comm") as file:
-            return file.read().strip()
-    except FileNotFoundError:  # it has just ended
-        return ""
-
-
-def draw_anew() -> None:
-    """In a fork: give the packages' random generators new seeds, as after an import."""
-    for generator in _generators:
-        generator.seed()
-    if (of_numpy := sys.modules.get("numpy.random")) is not None:
-        of_numpy.seed()
-    if (torch := sys.modules.get("torch")) is not None:
-        torch.default_generator.seed()
-
-
-# ------------------------------------------------------------------ the process
-
-
-IDLE_MS = 5
-"""After this time without a request there is time to rehearse."""
-
-REHEARSALS = 8
-
-REHEARSE_AFTER = 16
-"""After so many workers have ended. Rehearsals take the time that about five later workers save,
-and most scripts have only a few jobs."""
 
 FORK_PAUSE_S = 0.5
 """While memory is short, workers are started at this interval: one after another, but all before
@@ -184,7 +100,7 @@ class _Worker:
 
 
 class TemplateProcess:
-    """The work of a template after it has imported everything."""
+    """The main loop of a fork server, after it has imported everything."""
 
     def __init__(
         self,
@@ -202,8 +118,6 @@ class TemplateProcess:
         greediest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
         self._warden = Warden(MemoryRoom(), greediest=greediest)
         self._forked_s = 0.0
-        self._reaped = 0
-        self._has_rehearsed = False
         self._by_handle: dict[int, _Worker] = {}  # until their slots close the handles
         self._poller = select.poll()
         self._hear, self._ring = os.pipe()  # the kernel writes to it when a child has ended
@@ -224,8 +138,6 @@ class TemplateProcess:
             self._poller.modify(self._requests, select.POLLIN if self._may_fork() else 0)
             ready = {number for number, _ in self._poller.poll(self._wait_ms())}
             self._warden.look(self._living)
-            if not ready and self._should_rehearse():
-                self._rehearse()
             if self._hear in ready:
                 os.read(self._hear, 1 << 12)
                 self._reap()
@@ -235,28 +147,14 @@ class TemplateProcess:
                 return
 
     def _wait_ms(self) -> float | None:
-        waits: list[float] = [IDLE_MS] if self._should_rehearse() else []
-        if self._living and (wait_s := self._warden.wait_s) is not None:
-            waits.append(1000 * wait_s)
-        return min(waits, default=None)
+        wait_s = self._warden.wait_s
+        return 1000 * wait_s if self._living and wait_s is not None else None
 
     def _may_fork(self) -> bool:
         """Whether to start a worker if one is requested: it would use memory."""
         if not self._living or not self._warden.is_short:
             return True
         return time.monotonic() - self._forked_s > FORK_PAUSE_S
-
-    def _should_rehearse(self) -> bool:
-        return self._reaped >= REHEARSE_AFTER and not self._has_rehearsed
-
-    def _rehearse(self) -> None:
-        """Run rehearsals here, so that later workers start with what the interpreter learns from
-        them; and import what only some jobs need."""
-        importlib.import_module("map_reduce.pickling.exceptions")
-        for _ in range(REHEARSALS):
-            rehearse()
-        gc.freeze()
-        self._has_rehearsed = True
 
     def _take_request(self) -> bool:
         """Fork a worker if one is requested. Returns False if the node has closed its end."""
@@ -323,7 +221,6 @@ class TemplateProcess:
         for worker in [*self._living]:
             if worker.reap():
                 self._living.discard(worker)
-                self._reaped += 1
 
 
 def _hears_nothing(handle: Socket) -> bool:
@@ -344,7 +241,7 @@ def _end_unless_alone() -> None:
 
 
 def main() -> None:
-    """Start the template. ``workers/launch.py`` passes the arguments."""
+    """Start the template. ``workers/interpreter.py`` passes the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
     sock = Socket(fileno=requests)

@@ -17,7 +17,6 @@ import _thread
 import contextlib
 import gc
 import os
-import pickle
 import select
 import signal
 import sys
@@ -25,8 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -34,35 +32,29 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.failures import sendable
-from map_reduce.execution.functions import LoadedFunctions, load_functions, start_job
+from map_reduce.execution.functions import LoadedFunctions, start_job
 from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Watch
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
 from map_reduce.execution.work_stealing import LOOK_AFTER_S
-from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
-    AttemptId,
     Failed,
-    Functions,
-    InlineItems,
     MapOutput,
     Outcome,
     ReduceOutput,
     Rest,
     Sampled,
-    StartAttempt,
-    WholeWork,
 )
 from map_reduce.pickling import HERE, arrival
-from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
+from map_reduce.util.machine import frame_of, signal_at_end
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker
-from map_reduce.workers.crashes import Note, Noted, escaped
-from map_reduce.workers.launch import EXIT_CONNECTION_CLOSED, Limits, confine
-from map_reduce.workers.memory_limits import MemoryBound, lower_of, oom_score_of_workers
-from map_reduce.workers.protocol import (
+from map_reduce.workers.child.leftovers import Leftovers, identity_of
+from map_reduce.workers.confinement import Limits, confine
+from map_reduce.workers.crashes import escaped
+from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
+from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
     Ended,
     FromWorker,
@@ -75,25 +67,23 @@ from map_reduce.workers.protocol import (
     Run,
     ToWorker,
     framed,
-    note_in,
-    output_in,
     worker_side,
 )
+from map_reduce.workers.memory_limits import MemoryBound, lower_of
+from map_reduce.workers.oom_guard import oom_score_of_workers
+from map_reduce.workers.protocol import note_in, output_in
 from map_reduce.workers.sockets import Socket
+from map_reduce.workers.trace_file import Note, Noted
 
 FIRST_LOOK_S = 1.5 * LOOK_AFTER_S
-"""The watcher first looks at an attempt this long after it has heard of it."""
-
-REHEARSE_AFTER_S = 0.01
-"""If no attempt comes within this time after the start, no job is waiting for the process."""
+"""The watcher first checks an attempt this long after it has arrived."""
 
 FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
 """How much freed memory a process keeps for later: up to this, and up to this part of what it can
 use."""
 
 LONG_IMPORT_S = 0.05
-"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the
-node is told which modules they were."""
+"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the process reports which modules they were."""
 
 _READER = worker_side()
 """Created at import, and so in the template, for all worker processes."""
@@ -128,7 +118,7 @@ class NodeConnection:
 
 
 class WorkerProcess:
-    """The work of a worker process, once it has its connection."""
+    """The two threads of a worker process: one runs attempts, and one talks to the node."""
 
     def __init__(self, connection: NodeConnection, node: str, limits: Limits) -> None:
         self._connection = connection
@@ -153,15 +143,9 @@ class WorkerProcess:
         # A third of the cost of threading.Thread, and user code does not see the thread.
         _thread.start_new_thread(self._keep_watch, ())
         self._connection.send(Ready())
-        first: list[Run] = []
         leftovers: Leftovers | None = None
-        try:
-            first = self._inbox.get(timeout=REHEARSE_AFTER_S)
-        except Empty:
-            if not machine_is_busy():
-                rehearse()
         while True:
-            run, first = _taken(first or self._inbox.get()), []
+            run = _taken(self._inbox.get())
             if run is None:
                 continue
             if leftovers is None:
@@ -177,8 +161,6 @@ class WorkerProcess:
                 break
         while True:  # later attempts must not begin here; the node will end the process
             self._inbox.get()
-
-    # -------------------------------------------------------------- the main thread
 
     def _run(self, run: Run, leftovers: Leftovers) -> str:
         """Run an attempt. Returns why this process must not be used again, or ""."""
@@ -246,8 +228,6 @@ class WorkerProcess:
         if isinstance(outcome, Sampled) and outcome.cut_short:
             return "a record of a sample was interrupted in it"
         return ""
-
-    # -------------------------------------------------------------- the watcher
 
     def _keep_watch(self) -> None:
         try:
@@ -354,123 +334,6 @@ def _flush() -> str:
     return ""
 
 
-# ----------------------------------------------------------------------
-# What a job's tasks leave in the process.
-#
-# The process belongs to the job, so its state stays as the functions leave it, as in a script: they
-# may have set a variable, opened a connection or started a helper, and rely on that. The process is
-# replaced only if it has no standard output any more, or if it has so many open files, threads or
-# children that another thousand tasks could exhaust the machine.
-
-
-FILES_MAX = 100
-"""How many files tasks can leave open in a process."""
-
-THREADS_MAX = 100
-"""How many threads can continue."""
-
-CHILDREN_MAX = 16
-"""How many child processes can continue, or be left without a wait for their end."""
-
-
-class Leftovers:
-    """Compares a process with its state before its job began."""
-
-    def __init__(self) -> None:
-        self._streams = [identity_of(descriptor) for descriptor in range(3)]
-        self._descriptor = _lowest_free_descriptor()
-
-    def in_the_way(self) -> str:
-        """Why the process must be replaced, or "". Called between two tasks."""
-        signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
-        if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
-            return "standard input, output or error was closed or replaced"
-        if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
-            return f"more than {FILES_MAX} files were left open"
-        if threading.active_count() > THREADS_MAX:
-            return f"more than {THREADS_MAX} threads are still running"
-        if _children() > CHILDREN_MAX:
-            return f"more than {CHILDREN_MAX} child processes are still running"
-        return ""
-
-
-def _children() -> int:
-    """The number of child processes, including ended ones that the code that started them has not
-    waited for. 0 if the system does not tell."""
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-    except (ChildProcessError, AttributeError):  # none, as in most cases; or macOS
-        return 0
-    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
-    return sum(len(children.read_text().split()) for children in lists)
-
-
-def _lowest_free_descriptor() -> int:
-    try:
-        probe = os.dup(2)  # opening a file would take three times as long
-    except OSError:
-        return 1 << 30  # none is free, or user code has closed this one
-    os.close(probe)
-    return probe
-
-
-def identity_of(descriptor: int) -> tuple[int, int] | None:
-    """The device and inode of the file, or None if the descriptor is closed."""
-    try:
-        status = os.fstat(descriptor)
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino
-
-
-# ----------------------------------------------------------------------
-# A small attempt, which runs while the process waits for its job.
-#
-# A forked process shares its memory with the template until it writes to it, and the first write to
-# each page costs some microseconds. A first attempt writes to hundreds of pages, most of them with
-# code and data of this library. After a rehearsal, the job's first attempt takes a third of the
-# time. But a rehearsal takes longer than it saves, so there is none while all processors are at
-# work. The template also runs rehearsals when it has time.
-
-
-_ITEMS = ["to be", "or not to be"]
-_NOWHERE = Path(os.devnull)  # small results are sent in the outcome
-
-
-def words_of(index: int, item: str) -> list[tuple[str, int]]:
-    return [(word, 1) for word in item.split()]
-
-
-def sum_of(word: str, ones: list[int]) -> int:
-    return sum(ones)
-
-
-def rehearse() -> None:
-    """Load functions and run them, as for a job."""
-    arrival.rehearse()
-    pickled = pickle.dumps((words_of, sum_of, None))
-    order = StartAttempt(
-        attempt=AttemptId("rehearsal", "whole", 0, 0),
-        epoch=0,
-        master=Address("127.0.0.1", 1),
-        functions=Functions(pickled, None, b""),
-        work=WholeWork(InlineItems(pickle.dumps(_ITEMS), len(_ITEMS), 0, False)),
-        timeout_s=1.0,
-        careful=False,
-    )
-    reader = worker_side()
-    reader.take(framed(Run(0, order, LocalInput(), _NOWHERE.parent)))
-    for run in reader.messages():
-        assert isinstance(run, Run)
-        functions = load_functions(run.order.functions.inline)
-        outcome, _ = run_attempt(run.order, run.local, _NOWHERE, Tracker(), functions, "")
-        framed(Ended(run.number, outcome, output=False, recycle=""))
-
-
-# ----------------------------------------------------------------------
-# The start and the end of the process.
-
-
 def end_group() -> None:
     """Kill this process and all others in its group."""
     os.killpg(os.getpgrp(), signal.SIGKILL)
@@ -507,7 +370,7 @@ class LaunchOptions(NamedTuple):
 
 
 def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
-    """Run as a worker process for the node at the other end of these two."""
+    """Run as a worker process for the node at the other end of these two descriptors."""
     HERE.be_a_worker()
     del sys.argv[1:]
     die_with(lifeline)

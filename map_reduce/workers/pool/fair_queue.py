@@ -1,4 +1,10 @@
-"""Shares the slots of a node fairly among jobs."""
+"""Shares the slots of a node fairly among jobs.
+
+A job with many tasks must not delay a job with few. So the next task is from the job that has the
+fewest slots now; among equals, from the one whose tasks have used the least time; among equals,
+from the one that has waited longest. Slots and time are divided by the job's weight. A new job
+starts level with the one that has used least: it gets its share from now on, not for the past.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from map_reduce.workers.protocol import (
-    Assignment,
-    JobKey,
-)
-
-# ----------------------------------------------------------------------
-# The attempts that wait for a slot, shared fairly among their jobs.
-#
-# A job with many tasks must not delay a job with few. So the next task is from the job that has the
-# fewest slots now; among equals, from the one whose tasks have used the least time; among equals,
-# from the one that has waited longest. Slots and time are divided by the job's weight. A new job
-# starts level with the one that has used least: it gets its share from now on, not for the past.
-
+from map_reduce.workers.protocol import Assignment, JobKey
 
 TURN_S = 0.05
 """How much more time than others a job can use, divided by its weight, before a slot changes to

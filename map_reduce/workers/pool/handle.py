@@ -1,4 +1,4 @@
-"""The node's handle of one worker process."""
+"""Connects a node with one of its worker processes."""
 
 from __future__ import annotations
 
@@ -10,17 +10,11 @@ from pathlib import Path
 
 from map_reduce.errors import ProtocolError
 from map_reduce.util.fs import remove, unnamed_file
-from map_reduce.workers.capture import OutputReader, stdout_in
-from map_reduce.workers.launch import (
-    exit_in_words,
-    greedy_in_words,
-)
-from map_reduce.workers.pool.spawner import ERROR_BYTES_MAX, Births, Forked
-from map_reduce.workers.protocol import (
-    Assignment,
+from map_reduce.workers.capture import stdout_in
+from map_reduce.workers.exit_status import exit_in_words, greedy_in_words
+from map_reduce.workers.frames import (
     FromWorker,
     Imported,
-    JobKey,
     Ready,
     Recall,
     Recalled,
@@ -28,13 +22,14 @@ from map_reduce.workers.protocol import (
     daemon_side,
     framed,
 )
+from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, Forked
+from map_reduce.workers.pool.output_reader import OutputReader
+from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.protocol import Assignment, JobKey
 from map_reduce.workers.sockets import (
     stream_pair,
     until_hangup,
 )
-
-# ------------------------------------------------------------------ one worker process
-
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
@@ -42,7 +37,7 @@ HOW_IS_UNKNOWN = "ended; its exit status is unknown, because its parent process 
 
 
 class Child:
-    """One worker process.
+    """The node's handle of one worker process.
 
     Raises:
         OSError: the process cannot be started.
@@ -94,7 +89,7 @@ class Child:
         return isinstance(self._process, Forked) and self._process.template.is_importing
 
     def is_fresh_for(self, job: JobKey) -> bool:
-        """Whether a process started now for the job would have the same surroundings."""
+        """Whether a process started now for the job would inherit the same state."""
         return self._births.is_fresh(self._process, job)
 
     def is_of(self, job_id: str) -> bool:
@@ -113,8 +108,6 @@ class Child:
                 launch.user.give(stdout_in(folder))
                 launch.user.give(folder)
         return self._folder
-
-    # -------------------------------------------------------------- messages
 
     def send(self, message: ToWorker) -> None:
         """Send as much as possible at once. :meth:`pump` sends the rest.
@@ -182,8 +175,6 @@ class Child:
             # Its last messages still have to be received, and then its end.
             self._outgoing.clear()
 
-    # -------------------------------------------------------------- ending
-
     def kill(self) -> None:
         """Kill the process and its group. :meth:`end` must still be called."""
         self._process.kill()
@@ -231,6 +222,6 @@ class Child:
         self._process.close()
 
     def first_words(self) -> str:
-        """The end of its output before it was ready."""
+        """Return the end of the output that the process wrote before it was ready."""
         self._written.seek(0)
         return self._written.read()[-ERROR_BYTES_MAX:].decode("utf-8", "replace").strip()

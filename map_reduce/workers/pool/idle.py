@@ -1,4 +1,19 @@
-"""Keeps the worker processes that have no attempt at present."""
+"""Keeps the worker processes that have no attempt at present.
+
+A process belongs to one thread at a time: that of its slot, or while it is idle, that of this module. It is handed over with the pool's lock held.
+
+A worker process belongs to one job. So changes that a job's functions make in their process (a
+class attribute, an imported module, the decimal context, a signal handler) reach no other job, and
+need not be undone. There are three kinds of idle processes::
+
+    spare      forked in advance and ready, for new jobs
+    of a job   has loaded a job's functions, and gets its next attempts
+    retiring   will be ended: its job is over, or it must not be used again
+
+A slot takes a process when it gets an attempt of another job, and returns it when it has no more
+attempts of that job. A thread of this module starts and ends processes, so no slot waits for that.
+Only if memory is nearly used up, a slot ends processes that have no work before it starts another.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +23,13 @@ import resource
 import threading
 import time
 
+from map_reduce.util.lazy import Log
 from map_reduce.util.machine import MemoryRoom, is_crowded
 from map_reduce.workers.pool.handle import Child
-from map_reduce.workers.pool.spawner import Births, log
-from map_reduce.workers.protocol import (
-    JobKey,
-)
+from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.protocol import JobKey
 
-# ------------------------------------------------------------------ the reserve
-
+log = Log(__name__)
 
 OF_JOBS_MAX = 8
 """For each slot, how many processes can wait for more attempts of their jobs. The one that has
@@ -57,7 +70,7 @@ def idle_processes_max(slots: int) -> int:
 
 
 class Reserve:
-    """Processes without an attempt. Call methods with the pool's lock, unless they say otherwise.
+    """The worker processes without an attempt. Call methods with the pool's lock held, unless they say otherwise.
 
     Args:
         lock: the pool's lock.
@@ -83,8 +96,6 @@ class Reserve:
         self._closing = False
         self._thread = threading.Thread(target=self._run, name="map-reduce-reserve", daemon=True)
         self._thread.start()
-
-    # -------------------------------------------------------------- for slots
 
     def take(self, job: JobKey) -> Child | None:
         """Take a process for an attempt of this job: one of the job's own, else a clean one, else
@@ -136,8 +147,6 @@ class Reserve:
         self._refill_s = max(self._refill_s, time.monotonic() + pause_s)
         self._changed.notify()
 
-    # -------------------------------------------------------------- for the pool
-
     def expect(self, processes: int) -> None:
         """Prepare for this many processes in use soon."""
         self._clean_wanted = max(self._clean_wanted, processes)
@@ -166,8 +175,6 @@ class Reserve:
         lock."""
         for child in (*self._clean, *self._of_jobs, *self._leaving, *self._in_use):
             child.disown()
-
-    # -------------------------------------------------------------- choosing a process
 
     def _take_own(self, job: JobKey) -> Child | None:
         for child in reversed(self._of_jobs):
@@ -203,8 +210,6 @@ class Reserve:
             rest_s = REST_S if now_s - self._taken_s > SOON_S else 0.0
             self._taken_s, self._refill_s = now_s, now_s + rest_s
             self._changed.notify()
-
-    # -------------------------------------------------------------- the thread
 
     @functools.cached_property
     def _room(self) -> MemoryRoom:

@@ -1,0 +1,57 @@
+"""Makes the first contact with a cluster, for a client or a joining node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from map_reduce.errors import ClusterError, NoNodeError, Unreachable
+from map_reduce.messages import Cluster, GetCluster
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S
+from map_reduce.transport.peers import Peers
+
+CONNECT_TIMEOUT_S = 3.0
+
+CONNECT_RETRY_S = 0.2
+"""Pause before the next try: a node with too many connections closes new ones at once."""
+
+
+def first_answer(
+    peers: Peers,
+    addresses: Sequence[Address],
+    *,
+    start_s_max: float = 0.0,
+    silent_s_max: float | None = None,
+) -> tuple[Address, Cluster]:
+    """Return the first of ``addresses`` that answers, and its cluster's settings.
+
+    Args:
+        start_s_max: how long to wait for a node that is just starting, and does not listen yet.
+        silent_s_max: how long to try if a node accepts the connection, but is silent; by default 30
+            seconds, since it can be busy.
+
+    Raises:
+        NoNodeError: none answers within 3 seconds, or the time for silent nodes is over; the
+            message has all errors.
+    """
+    start_s = time.monotonic()
+    silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
+    busy = True
+    problems: list[str] = []
+    while busy and time.monotonic() - start_s < silent_s_max:
+        problems, busy = [], False
+        deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+        for number, address in enumerate(addresses):
+            share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
+            try:
+                about = peers.request(address, GetCluster(), Cluster, timeout_s=max(0.05, share_s))
+            except ClusterError as error:
+                problems.append(str(error))
+                busy = busy or (isinstance(error, Unreachable) and error.connected)
+                busy = busy or time.monotonic() - start_s < start_s_max
+                continue
+            return address, about
+        if busy:
+            time.sleep(CONNECT_RETRY_S)
+    raise NoNodeError("; ".join(problems))

@@ -1,0 +1,113 @@
+"""Builds a node's handlers for requests about stored data. Simulated nodes use them too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.blocks.anti_entropy import Deletions
+from map_reduce.blocks.store import (
+    BlockStore,
+)
+from map_reduce.blocks.transfer import UseDisk
+from map_reduce.errors import (
+    BlockMissingError,
+    MapReduceError,
+)
+from map_reduce.messages import (
+    BlockRef,
+    CompareArc,
+    DamagedBlock,
+    Done,
+    EndedJob,
+    EndJob,
+    GetArcs,
+    GetPiece,
+    Message,
+    No,
+    NoBlock,
+    Piece,
+    PieceStored,
+    PutPiece,
+    WhichMissing,
+    names,
+)
+from map_reduce.messages.blocks import (
+    AcceptRecord,
+    GetRecord,
+    GetReplica,
+    ListRecords,
+    PrepareRecord,
+)
+from map_reduce.server.driver import RequestTable
+
+if TYPE_CHECKING:  # a node imports only one of the two
+    from map_reduce.blocks.repair import Repair
+    from map_reduce.server.standalone import LoneRepair
+
+
+DiskSteps = Generator[UseDisk, Any, Message]
+
+
+def answers_about_blocks(
+    store: BlockStore,
+    repair: Repair | LoneRepair,
+    carry_out: Callable[[DiskSteps], Any],
+    *,
+    submit: Callable[[str, BlockRef], object],
+    note_past: Callable[[Sequence[bytes]], object] = lambda lines: None,
+) -> RequestTable:
+    """Return the handlers for requests about blocks, and about the end of a job that has some.
+
+    Args:
+        carry_out: returns what handlers return for these steps.
+        submit: begins a job whose specification has come.
+        note_past: adds lines about ended jobs to the history.
+    """
+
+    def put_piece(message: PutPiece) -> DiskSteps:
+        if (refusal := repair.refuses(message.ref)) is not None:
+            return refusal
+        put = partial(store.put_piece, message.ref, message.offset, message.data)
+        try:
+            whole = yield UseDisk(put)
+        except (MapReduceError, OSError) as error:  # damaged data, or the disk is full
+            return No(f"piece not stored: {error}")
+        if whole and message.begins:
+            submit(names.job_of(message.ref.name), message.ref)
+        return PieceStored(whole)
+
+    def get_piece(message: GetPiece) -> DiskSteps:
+        read = partial(store.read, message.name, message.offset, message.length_bytes)
+        try:
+            return Piece(*(yield UseDisk(read)))
+        except BlockMissingError:
+            return NoBlock(message.name)
+
+    def end_job(message: EndJob) -> Message:
+        if message.past:
+            note_past([message.past])
+        repair.ended(EndedJob(message.job_id, message.blocks))
+        return Done()
+
+    return {
+        PutPiece: lambda m: carry_out(put_piece(m)),
+        GetPiece: lambda m: carry_out(get_piece(m)),
+        EndJob: end_job,
+        **dict.fromkeys((CompareArc, GetArcs, WhichMissing, DamagedBlock), repair.handle),
+    }
+
+
+def answers_about_records(keep: Callable[[Any], Any], deletions: Deletions) -> RequestTable:
+    """Return the handlers for requests about records. ``keep`` is that of the replica."""
+
+    def of_job(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
+        if deletions.is_forgotten(names.job_of(message.name)):
+            return No(f"the job of record {message.name} has ended, and its record was deleted")
+        return keep(message)
+
+    return {
+        **dict.fromkeys((GetReplica, ListRecords), keep),
+        **dict.fromkeys((GetRecord, PrepareRecord, AcceptRecord), of_job),
+    }

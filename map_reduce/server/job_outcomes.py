@@ -1,0 +1,30 @@
+"""Reconciles the record of an ended job with the node's history."""
+
+from __future__ import annotations
+
+from map_reduce.errors import MapReduceError
+from map_reduce.jobs.history import History, past_of_record
+from map_reduce.records.service import OwnReplica
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+
+def record_unreported_end(history: History, own: OwnReplica, job_id: str) -> None:
+    """Copy a job's end from its record to the history, before the record is deleted. The master can have died before it reported the end."""
+    if history.knows(job_id):
+        return
+    try:
+        past = past_of_record(job_id, own.value_of(job_id))
+    except MapReduceError as error:
+        log.warning("the outcome of job %s is unknown: %s", job_id, error)
+        return
+    if past is not None:
+        history.note(past)
+
+
+def final_value(history: History, own: OwnReplica, job_id: str) -> bytes | None:
+    """Return the value of an ended job's record, if this node has it. A majority has certainly accepted the value only if the history has the same end."""
+    value = own.value_of(job_id)
+    past = past_of_record(job_id, value)
+    return value if past is not None and history.has(past) else None

@@ -1,0 +1,122 @@
+"""Makes a starting node a member of a ring.
+
+The node joins the ring of its seeds. Without seeds, or if none of them answers, it returns to the
+ring that its data folder remembers. If there is no ring to join, it creates one.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Sequence
+
+from map_reduce._version import PYTHON
+from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Refused
+from map_reduce.messages import Cluster, GetCluster
+from map_reduce.messages.identifiers import Address
+from map_reduce.ring.service import Ring
+from map_reduce.server.bootstrap import join_or_found
+from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.server.contact import first_answer
+from map_reduce.server.node_count import LastRing
+from map_reduce.transport.peers import Peers
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+OTHERS_ASKED_MAX = 3
+"""A node that returns asks this many nodes of its last ring, each for a second."""
+
+START_S_MAX = 3.0
+"""How long a node waits for the start of the nodes that it is to join."""
+
+
+class RingJoiner:
+    """Joins, rejoins or creates a ring, and sets the node's cluster id.
+
+    Args:
+        answer_requests: makes the node serve its port. It is called when the cluster id is known.
+    """
+
+    def __init__(
+        self,
+        ring: Ring,
+        peers: Peers,
+        cluster: ClusterConfig,
+        config: NodeConfig,
+        answer_requests: Callable[[], None],
+    ) -> None:
+        self._ring = ring
+        self._peers = peers
+        self._cluster = cluster
+        self._config = config
+        self._answer_requests = answer_requests
+        self._address = peers.member.address
+
+    def enter(self, seeds: Sequence[Address], last: LastRing, *, found: bool) -> None:
+        """Return when the node is a member of a ring.
+
+        Args:
+            found: create a ring if no seed is in one (``bootstrap.py``).
+
+        Raises:
+            ConfigError: the ring's settings differ from this node's.
+            ClusterError: no seed could be joined.
+        """
+        if found:
+            join_or_found(self._address, seeds, self._join, lambda: self._begin(seeds))
+        elif seeds:
+            try:
+                self._join(seeds, START_S_MAX)
+            except Refused:
+                if not self._return(last):
+                    raise
+        elif not self._return(last):
+            others = last.others(self._address, self._config.cluster_id)
+            self._begin(others, last.cluster_id if others else "")
+
+    def _return(self, last: LastRing) -> bool:
+        """Join the node's last ring again, if some of its nodes are still there."""
+        for address in last.others(self._address, self._config.cluster_id)[:OTHERS_ASKED_MAX]:
+            try:
+                theirs = self._peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
+                if theirs.cluster_id == last.cluster_id:
+                    self._join([address])
+                    return True
+            except ClusterError as error:
+                log.info("not back in the last ring: %s", error)
+        return False
+
+    def _begin(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
+        """Begin a ring. If one of ``seeds`` begins one too, the two rings merge."""
+        self._peers.cluster_id = self._config.cluster_id or cluster_id or uuid.uuid4().hex
+        self._ring.create(seeds)
+        self._answer_requests()
+
+    def _join(self, seeds: Sequence[Address], start_s_max: float = 0.0) -> None:
+        self._peers.cluster_id = self._agree_with(seeds, start_s_max)
+        if self._config.cluster_id not in ("", self._peers.cluster_id):
+            raise ConfigError(
+                f"the cluster of {' and '.join(map(str, seeds))} is {self._peers.cluster_id}, "
+                f"but MR_CLUSTER_ID of this node is {self._config.cluster_id}"
+            )
+        self._answer_requests()
+        self._ring.join(seeds)
+
+    def _agree_with(self, seeds: Sequence[Address], start_s_max: float) -> str:
+        """Return the cluster id of the ring behind ``seeds``; its settings must equal this
+        node's."""
+        try:
+            seed, theirs = first_answer(self._peers, seeds, start_s_max=start_s_max)
+        except NoNodeError as error:
+            raise Refused(f"none of the nodes to join answers: {error}") from None
+        self._compare(seed, theirs)
+        return theirs.cluster_id
+
+    def _compare(self, seed: Address, theirs: Cluster) -> None:
+        if theirs.python != PYTHON:
+            raise ConfigError(
+                f"this node runs Python {PYTHON}, the ring of {seed} Python {theirs.python}; "
+                "functions can be sent only between equal minor versions"
+            )
+        if problem := self._cluster.differs_from(theirs.settings, f"on the ring of {seed}"):
+            raise ConfigError(problem)

@@ -1,0 +1,72 @@
+"""Opens the local stores of a node.
+
+They are in its data folder, or else in memory and in its temporary folder. Most nodes in scripts have no data folder, and do not import what only that needs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from map_reduce.blocks.store import (
+    BlockStore,
+    DiskBlockStore,
+    TieredBlockStore,
+    delete_leftovers,
+)
+from map_reduce.jobs.history import History
+from map_reduce.records.service import MemoryRecordStore, RecordStore
+from map_reduce.server.configs import NodeConfig
+from map_reduce.server.status_file import command_here
+from map_reduce.util.environment import history_folder
+from map_reduce.util.fs import Scratch, folder_inside, make_private
+
+
+def settled(config: NodeConfig) -> NodeConfig:
+    """Return the settings with the folder that really holds the data."""
+    if config.data_folder is None:
+        return config
+    return replace(config, data_folder=folder_inside(config.data_folder))
+
+
+def open_blocks(config: NodeConfig, scratch: Scratch, *, alone: bool) -> BlockStore:
+    """Open the node's blocks, including those that its folder already has.
+
+    Raises:
+        ConfigError: the folder cannot be used.
+    """
+    if config.data_folder is not None:  # data that has to last cannot be in memory
+        keep_mb = 0 if alone else config.disk_keep_mb  # a script has no other place for its data
+        return DiskBlockStore(config.data_folder, temporary=False, keep_mb=keep_mb)
+    disk = DiskBlockStore(scratch.path / "blocks", temporary=True)
+    return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
+
+
+def open_records(data_folder: Path | None) -> RecordStore:
+    """Open the records of this node's replica; the next node in the same folder continues them.
+
+    Raises:
+        ConfigError: the folder cannot be used.
+    """
+    if data_folder is None:
+        return MemoryRecordStore()
+    from map_reduce.records import disk as disk_records
+
+    make_private(data_folder)
+    # What a full disk holds can be useless after a restart, and records need a little room.
+    return disk_records.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
+
+
+def open_history(config: NodeConfig, scratch: Scratch, *, alone: bool) -> History:
+    """Open the history of ended jobs; a node in a script uses the user's own history."""
+    if config.data_folder is not None:
+        folder = config.data_folder / "history"
+    else:
+        folder = history_folder() if alone else scratch.path / "history"
+    return History(
+        folder,
+        jobs_max=config.history_jobs_max,
+        days_max=config.history_days_max,
+        later=alone,
+        command=command_here if alone else lambda: "",
+    )

@@ -1,0 +1,113 @@
+"""Provides the credentials of this user's nodes and clients.
+
+Credentials are certificates, or the user's token. The token is made when it is first needed, in a
+file that only its owner can read. All nodes and clients of this user on this machine find it there.
+So a ring on loopback needs no set-up, and the machine's other users cannot use it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import stat
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from map_reduce.errors import ConfigError
+from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
+from map_reduce.util.environment import (
+    state_folder,
+)
+
+TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"
+CERTS_VARIABLE = "MR_CERTS_FOLDER"
+
+
+def token_path(environ: Mapping[str, str] = os.environ) -> Path:
+    """Return ``MAP_REDUCE_TOKEN_FILE``, else ``token`` in the state folder."""
+    named = environ.get(TOKEN_VARIABLE)
+    return Path(named) if named else state_folder(environ) / "token"
+
+
+def credentials(
+    certs_folder: str | Path | None = None,
+    token_file: Path | None = None,
+    environ: Mapping[str, str] = os.environ,
+) -> Credentials:
+    """Return the certificates in the folder, or in the one that ``MR_CERTS_FOLDER`` names. Without
+    either, return the token in the given file, or this user's own.
+
+    Raises:
+        ConfigError: the certificates or the token cannot be used.
+    """
+    if folder := certs_folder or environ.get(CERTS_VARIABLE):
+        return Certificates(Path(folder))
+    return user_token(token_file or token_path(environ))
+
+
+def user_token(path: Path) -> Token:
+    """Return the token in the file; it is made if missing.
+
+    Raises:
+        ConfigError: the token cannot be read or made, or other users could know it.
+    """
+    token = _read(path)
+    if token is None:
+        _make(path)
+        token = _read(path)
+    if token is None:
+        raise ConfigError(f"the token file {path} was deleted while it was being created")
+    return token
+
+
+def _read(path: Path) -> Token | None:
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"the token file {path} cannot be read: {error.strerror}") from error
+    try:
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode) or status.st_uid != os.getuid():
+            raise ConfigError(
+                f"the token file {path} is not a file of this user; choose another one with the "
+                f"environment variable {TOKEN_VARIABLE}"
+            )
+        if status.st_mode & 0o077:
+            raise ConfigError(
+                f"the token file {path} is open to other users (mode "
+                f"{stat.S_IMODE(status.st_mode):o}), who may have read it: delete it, and restart "
+                "the nodes"
+            )
+        text = os.read(descriptor, 2 * TOKEN_BYTES + 2)
+    finally:
+        os.close(descriptor)
+    try:
+        return Token(bytes.fromhex(text.decode("ascii").strip()))
+    except (ValueError, ConfigError):
+        raise ConfigError(
+            f"the token file {path} is damaged; delete it, and restart the nodes"
+        ) from None
+
+
+def _make(path: Path) -> None:
+    """Make the file in one step, so that two processes that do so at the same time use one
+    token."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".token-")  # mode 600
+        try:
+            with os.fdopen(descriptor, "w") as file:
+                file.write(secrets.token_hex(TOKEN_BYTES) + "\n")
+            with contextlib.suppress(FileExistsError):  # another process was faster
+                os.link(name, path)
+        finally:
+            os.unlink(name)
+    except OSError as error:
+        raise ConfigError(
+            f"the token file {path} cannot be created ({error.strerror}); choose another path "
+            f"with the environment variable {TOKEN_VARIABLE}"
+        ) from error

@@ -1,0 +1,73 @@
+"""Detects whether tasks have left a worker process unfit for more.
+
+The process belongs to the job, so its state stays as the functions leave it, as in a script: they
+may have set a variable, opened a connection or started a helper, and rely on that. The process is
+replaced only if it has no standard output any more, or if it has so many open files, threads or
+children that another thousand tasks could exhaust the machine.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from pathlib import Path
+
+FILES_MAX = 100
+"""How many files tasks can leave open in a process."""
+
+THREADS_MAX = 100
+"""How many threads can continue."""
+
+CHILDREN_MAX = 16
+"""How many child processes can continue, or be left without a wait for their end."""
+
+
+class Leftovers:
+    """Compares a process with its state before its job began."""
+
+    def __init__(self) -> None:
+        self._streams = [identity_of(descriptor) for descriptor in range(3)]
+        self._descriptor = _lowest_free_descriptor()
+
+    def in_the_way(self) -> str:
+        """Why the process must be replaced, or "". Called between two tasks."""
+        signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
+        if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
+            return "standard input, output or error was closed or replaced"
+        if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
+            return f"more than {FILES_MAX} files were left open"
+        if threading.active_count() > THREADS_MAX:
+            return f"more than {THREADS_MAX} threads are still running"
+        if _children() > CHILDREN_MAX:
+            return f"more than {CHILDREN_MAX} child processes are still running"
+        return ""
+
+
+def _children() -> int:
+    """The number of child processes, including ended ones that the code that started them has not
+    waited for. 0 if the system does not tell."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+    except (ChildProcessError, AttributeError):  # none, as in most cases; or macOS
+        return 0
+    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
+    return sum(len(children.read_text().split()) for children in lists)
+
+
+def _lowest_free_descriptor() -> int:
+    try:
+        probe = os.dup(2)  # opening a file would take three times as long
+    except OSError:
+        return 1 << 30  # none is free, or user code has closed this one
+    os.close(probe)
+    return probe
+
+
+def identity_of(descriptor: int) -> tuple[int, int] | None:
+    """The device and inode of the file, or None if the descriptor is closed."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino

@@ -1,0 +1,79 @@
+"""Imports the packages of jobs in a fork server, so that its workers start with them.
+
+Each job has processes of its own, and importing pandas or torch
+takes seconds of processor time in each of them. So once two jobs have needed the same packages,
+another template imports them, and the processes of further such jobs are its forks. Only packages
+that the script itself has imported count, and no module of the user: a job finds nothing that it
+would not find in the script. On a cluster, the scripts of these jobs must have imported the same
+packages, and set the same environment variables, which packages can read on import.
+
+A fork copies one thread only, and others could hold a lock that is then never released. Numeric
+libraries start threads when they are imported, but end them before each fork. If other threads are
+left after one, the template is not used.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+FORK_WELL = frozenset({"jemalloc_bg_thd"})
+"""Names of threads whose library prepares for forks, and starts them again if needed."""
+
+_generators: list[Any] = []
+"""Random generators that packages have made without a seed."""
+
+
+def import_ahead(names: Sequence[str]) -> None:
+    """Import these modules, as far as possible, and let their threads end."""
+    import random  # late: most templates import no packages
+
+    seed: Any = random.Random.seed
+
+    def noted(generator: Any, a: Any = None, *more: Any) -> None:
+        if a is None:
+            _generators.append(generator)
+        seed(generator, a, *more)
+
+    random.Random.seed = noted  # type: ignore[method-assign, assignment]
+    try:
+        for name in names:
+            try:
+                importlib.import_module(name)
+            except (Exception, SystemExit):  # noqa: BLE001, S112  the job will get the same error
+                continue
+    finally:
+        random.Random.seed = seed  # type: ignore[method-assign]
+    if not (pid := os.fork()):
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+
+def is_alone() -> bool:
+    """Whether this process can fork safely: no thread is left that a fork would miss."""
+    threads = os.listdir("/proc/self/task")
+    if len(threads) == 1:
+        return True
+    main = str(os.getpid())
+    return all(thread == main or _name_of_thread(thread) in FORK_WELL for thread in threads)
+
+
+def _name_of_thread(thread: str) -> str:
+    try:
+        with open(f"/proc/self/task/{thread}/comm") as file:
+            return file.read().strip()
+    except FileNotFoundError:  # it has just ended
+        return ""
+
+
+def draw_anew() -> None:
+    """In a fork: give the packages' random generators new seeds, as after an import."""
+    for generator in _generators:
+        generator.seed()
+    if (of_numpy := sys.modules.get("numpy.random")) is not None:
+        of_numpy.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()

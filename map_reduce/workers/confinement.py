@@ -1,0 +1,48 @@
+"""Limits how much of the machine a worker process can use.
+
+User code has the rights of its node's user, so these limits do not stop malicious code. They keep
+the node's secrets away from code that prints or sends its environment, and keep one task from
+using up what all need.
+
+- **Environment**: a worker process has that of its node, except variables that look like secrets
+  (see ``map_reduce/util/environment.py``). The setting ``worker_variables`` names those that the
+  functions need anyway.
+- **Descriptors**: standard input is empty. Besides output and errors (twice), the process has
+  only its connection to the node and its lifeline, whatever files its node has open.
+- **Limits** of the kernel, which user code cannot raise: the number of open files, the length of
+  written files, and no core dumps (they would contain the functions' data). The pool enforces
+  time limits and kills processes that exceed them.
+"""
+
+from __future__ import annotations
+
+import resource
+from typing import NamedTuple
+
+from map_reduce.util.machine import allow_open_files
+
+
+class Limits(NamedTuple):
+    """What a worker process can use. ``memory_mb_max`` is for each attempt (``memory_limits.py``);
+    ``slots`` worker processes share the machine. ``open_files_max`` 0: like the parent process."""
+
+    open_files_max: int = 4096
+    file_mb_max: int = 65536
+    memory_mb_max: int = 0  # no limit
+    slots: int = 1
+
+
+DEFAULT_LIMITS = Limits()
+
+
+def confine(limits: Limits) -> None:
+    """Apply the limits to this worker process. Lower limits of the system stay."""
+    bounds = [(resource.RLIMIT_CORE, 0), (resource.RLIMIT_FSIZE, limits.file_mb_max << 20)]
+    if limits.open_files_max:
+        bounds.append((resource.RLIMIT_NOFILE, limits.open_files_max))
+    else:
+        allow_open_files(DEFAULT_LIMITS.open_files_max)
+    for kind, most in bounds:
+        _, hard = resource.getrlimit(kind)
+        bound = most if hard == resource.RLIM_INFINITY else min(most, hard)
+        resource.setrlimit(kind, (bound, bound))

@@ -1,0 +1,31 @@
+"""Defines the messages between a pool and its fork server.
+
+``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries (SOCK_SEQPACKET). First the template gets its options, separated by NULs: the lines of ``Launch.arguments`` and, if there are modules to preload, environment variables in JSON, and these modules. Every later message is a letter, and for
+some a number in digits.
+"""
+
+from __future__ import annotations
+
+FORK = b"F"
+"""To the template, with four descriptors: a handle, and the worker's connection, lifeline and error
+file."""
+
+SERVING = b"S"
+"""From the template: it has imported everything and has its options."""
+
+KILL = b"K"
+"""To the template, on a handle."""
+
+GREEDY = b"G"
+"""On a handle: the worker is being ended, since memory was running out. With the MiB that it used,
+and the limit."""
+
+BORN = b"B"
+"""On a handle, with the process id."""
+
+ENDED = b"E"
+"""On a handle, with the exit status as in ``Popen.returncode``. The last message."""
+
+SAID_BYTES_MAX = 32
+ORDERS_BYTES_MAX = 100 << 10
+DESCRIPTORS_PER_FORK = 4
