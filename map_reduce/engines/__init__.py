@@ -51,7 +51,8 @@ class EngineCall(NamedTuple):
 
 
 class Returned(NamedTuple):
-    """The result of a call. ``told`` is the reply that is sent to this process. ``kept`` refers to the bytes that stay in the engine, which can delete them when no reference is left."""
+    """The result of a call. ``told`` is the reply that is sent to this process. ``kept`` refers to
+    the bytes that stay in the engine, which can delete them when no reference is left."""
 
     told: bytes
     kept: Any
@@ -94,11 +95,11 @@ class ExecutorEngine:
 
     def _submit(self, call: EngineCall) -> Future[Returned]:
         data = [kept[first:last] for kept, first, last in call.slices]
-        return self._executor.submit(_carry_out, call.function, call.argument, data)
+        return self._executor.submit(_execute, call.function, call.argument, data)
 
     def close(self) -> None:
         """Does nothing: the executor belongs to the user."""
 
 
-def _carry_out(function: EngineFunction, argument: bytes, data: Sequence[bytes]) -> Returned:
+def _execute(function: EngineFunction, argument: bytes, data: Sequence[bytes]) -> Returned:
     return Returned(*function(argument, data))

@@ -86,14 +86,14 @@ class EngineWorker(msgspec.Struct, frozen=True, array_like=True):
 
 
 @cache
-def _site_of(pid: int) -> str:
+def _compute_site(pid: int) -> str:
     facts = platform.node(), os.getuid(), os.getcwd(), sys.executable, sorted(os.environ.items())
     return hashlib.sha256(ascii(facts).encode()).hexdigest()[:16]
 
 
 def site() -> str:
     """A name that workers share if they have the same machine, user, folder and environment."""
-    return _site_of(os.getpid())
+    return _compute_site(os.getpid())
 
 
 class AttemptHost:
@@ -101,8 +101,8 @@ class AttemptHost:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._workplaces: dict[int, Workplace] = {}
-        self._guests: dict[EngineFuture, AttemptId] = {}
+        self._workers: dict[int, Workplace] = {}
+        self._attempts: dict[EngineFuture, AttemptId] = {}
         self._idle_since_s = 0.0
 
     def run(self, hosted: HostedAttempt, local: LocalInput) -> tuple[HostedOutcome, bytes]:
@@ -113,86 +113,90 @@ class AttemptHost:
         """
         lines: list[WrittenLine] = []
         order = hosted.order
-        with self._visit(hosted) as (place, ending):
-            place.pool.submit(
+        with self._register(hosted) as (workers, future):
+            workers.pool.submit(
                 Assignment(
                     order,
                     local,
-                    ended=lambda outcome, made: ending.set_result((outcome, made)),
+                    ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
                 )
             )
             try:
-                outcome, made = ending.result()
+                outcome, produced = future.result()
             except BaseException:  # stopped, here or by the engine
-                place.pool.stop(*msgspec.structs.astuple(order.attempt))
+                workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
-            output = b"" if made is None else made
+            output = b"" if produced is None else produced
             if isinstance(output, Path):
                 output = output.read_bytes()
-                Path(str(made)).unlink()
+                Path(str(produced)).unlink()
         if isinstance(outcome, MapOutput):
             return HostedOutcome(outcome, tuple(lines), None, site()), output
-        result = None if made is None else output
+        result = None if produced is None else output
         return HostedOutcome(outcome, tuple(lines), result, site()), b""
 
     def stop(self, attempt: AttemptId) -> None:
         """End an attempt if it runs here."""
         with self._changed:
-            for ending in [one for one, guest in self._guests.items() if guest == attempt]:
-                ending.cancel()
+            for future in [
+                other for other, running in self._attempts.items() if running == attempt
+            ]:
+                future.cancel()
 
     def folder(self, seed: int) -> Path:
         with self._changed:
-            scratch = self._place_for(seed).scratch.folder("fetched")
+            scratch = self._workers_for(seed).scratch.folder("fetched")
         return Path(tempfile.mkdtemp(dir=scratch))
 
     def leave(self) -> None:
         """End the processes, unless an attempt uses them."""
         with self._changed:
-            if not self._guests:
+            if not self._attempts:
                 self._end()
 
     @contextmanager
-    def _visit(self, hosted: HostedAttempt) -> Iterator[tuple[Workplace, EngineFuture]]:
-        ending: EngineFuture = Future()
+    def _register(self, hosted: HostedAttempt) -> Iterator[tuple[Workplace, EngineFuture]]:
+        future: EngineFuture = Future()
         with self._changed:
-            place = self._place_for(hosted.hash_seed)
-            self._guests[ending] = hosted.order.attempt
+            workers = self._workers_for(hosted.hash_seed)
+            self._attempts[future] = hosted.order.attempt
         try:
-            yield place, ending
+            yield workers, future
         finally:
             with self._changed:
-                del self._guests[ending]
+                del self._attempts[future]
                 self._idle_since_s = time.monotonic()
 
-    def _place_for(self, seed: int) -> Workplace:
+    def _workers_for(self, seed: int) -> Workplace:
         """Call with the lock held."""
-        if seed not in self._workplaces:
-            if not self._workplaces:
-                threading.Thread(target=self._wait, name="map-reduce-host", daemon=True).start()
+        if seed not in self._workers:
+            if not self._workers:
+                threading.Thread(
+                    target=self._end_when_idle, name="map-reduce-host", daemon=True
+                ).start()
             self._idle_since_s = time.monotonic()
             config = NodeConfig.from_environment()
             cluster = ClusterConfig(hash_seed=seed)
-            beginnings = prepare(platform.node() or "a worker", cluster, config, alone=True)
-            self._workplaces[seed] = workplace(beginnings, config)
-        return self._workplaces[seed]
+            starting = prepare(platform.node() or "a worker", cluster, config, alone=True)
+            self._workers[seed] = workplace(starting, config)
+        return self._workers[seed]
 
-    def _wait(self) -> None:
+    def _end_when_idle(self) -> None:
         """End the processes when no attempt has used them for long."""
         with self._changed:
-            while self._workplaces:
+            while self._workers:
                 left_s = self._idle_since_s + IDLE_S - time.monotonic()
-                if left_s <= 0 and not self._guests:
+                if left_s <= 0 and not self._attempts:
                     self._end()
                 else:
                     self._changed.wait(max(1.0, left_s))
 
     def _end(self) -> None:
         """Call with the lock held."""
-        for place in self._workplaces.values():
-            place.close()
-        self._workplaces.clear()
+        for workers in self._workers.values():
+            workers.close()
+        self._workers.clear()
         self._changed.notify_all()
 
 
@@ -200,7 +204,7 @@ HOST = AttemptHost()
 atexit.register(HOST.leave)
 
 
-def attempt(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and a map's output; or
     nothing if this site declines."""
     hosted = msgpack_decoder(HostedAttempt).decode(argument)
@@ -209,15 +213,15 @@ def attempt(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
         return b"", b""
     folder = HOST.folder(hosted.hash_seed)
     try:
-        outcome, output = HOST.run(hosted, _put_down(hosted, given, folder))
+        outcome, output = HOST.run(hosted, _write_inputs(hosted, inputs, folder))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return msgspec.msgpack.encode(outcome), output
 
 
-def _put_down(hosted: HostedAttempt, given: Sequence[bytes], folder: Path) -> LocalInput:
+def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) -> LocalInput:
     """Write an attempt's input to files."""
-    rest = iter([*given, *hosted.passed])
+    rest = iter([*inputs, *hosted.passed])
     functions = split = None
     if hosted.functions:
         functions = folder / "functions"
@@ -232,12 +236,12 @@ def _put_down(hosted: HostedAttempt, given: Sequence[bytes], folder: Path) -> Lo
             path.write_bytes(data)
             sources.append(LocalSource(path, 0, 0))
     else:
-        path, at = folder / "sources", 0
+        path, offset = folder / "sources", 0
         with open(path, "wb") as file:
             for data in rest:
                 file.write(data)
-                sources.append(LocalSource(path, at, len(data)))
-                at += len(data)
+                sources.append(LocalSource(path, offset, len(data)))
+                offset += len(data)
     return LocalInput(functions, split, tuple(sources))
 
 
@@ -246,23 +250,23 @@ def stop(attempt: AttemptId) -> None:
     HOST.stop(attempt)
 
 
-def keep(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Keep bytes in the engine."""
     return b"", argument
 
 
-def greet(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return this process's versions, as an EngineWorker."""
     return msgspec.msgpack.encode(EngineWorker(VERSION, PYTHON)), b""
 
 
-def identify(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return this worker's site, and numbers that identify its slot, separated by spaces."""
     time.sleep(HOLD_S)
     return f"{site()} {os.getpid()} {threading.get_ident()}".encode(), b""
 
 
-def look(argument: bytes, given: Sequence[bytes]) -> tuple[bytes, bytes]:
+def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return b"1" if these files are the same here as for the client, else b""."""
     from map_reduce.server.shared_files import sees  # late: rarely needed
 

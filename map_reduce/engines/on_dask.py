@@ -53,9 +53,9 @@ class DaskEngine:
         argument: Any = call.argument
         if len(argument) >= SCATTERED_BYTES_MIN:
             argument = self._client.scatter(argument, hash=False)
-        data = [self._client.submit(_cut, *one, pure=False) for one in call.slices]
-        made = self._client.submit(call.function, argument, data, pure=False)
-        return DaskFuture(self._client, call, made)
+        data = [self._client.submit(_cut, *piece, pure=False) for piece in call.slices]
+        results = self._client.submit(call.function, argument, data, pure=False)
+        return DaskFuture(self._client, call, results)
 
     def close(self) -> None:
         if self._owned:
@@ -63,34 +63,34 @@ class DaskEngine:
 
 
 class DaskFuture(Future[Returned]):
-    """The future of a call. ``made`` is Dask's future of both results."""
+    """The future of a call. ``results`` is Dask's future of both results."""
 
-    def __init__(self, client: Any, call: EngineCall, made: Any) -> None:
+    def __init__(self, client: Any, call: EngineCall, results: Any) -> None:
         super().__init__()
         self._client = client
         self._call = call
-        self._made = made
-        self._told = client.submit(itemgetter(0), made, pure=False)
-        self._told.add_done_callback(self._ended)
+        self._results = results
+        self._reply = client.submit(itemgetter(0), results, pure=False)
+        self._reply.add_done_callback(self._ended)
 
-    def _ended(self, told: Any) -> None:
-        made, self._made = self._made, None
+    def _ended(self, reply: Any) -> None:
+        results, self._results = self._results, None
         if not self.set_running_or_notify_cancel():
             return
         try:
-            self.set_result(Returned(told.result(), made))
+            self.set_result(Returned(reply.result(), results))
         except BaseException as error:  # noqa: BLE001  raised by result()
             self.set_exception(error)
-        self._told = None
+        self._reply = None
 
     def cancel(self) -> bool:
         """Cancel the call. Dask itself would let a running task continue."""
         cancelled = super().cancel()
         if cancelled:
-            self._client.cancel([self._told, self._made])
+            self._client.cancel([self._reply, self._results])
             self._client.run(self._call.stop, on_error="ignore")
         return cancelled
 
 
-def _cut(made: tuple[bytes, bytes], first: int, last: int) -> bytes:
-    return made[1][first:last]
+def _cut(results: tuple[bytes, bytes], first: int, last: int) -> bytes:
+    return results[1][first:last]

@@ -51,8 +51,8 @@ class RayEngine:
         pieces = self._pieces(calls)
         futures = []
         for call, data in zip(calls, pieces, strict=True):
-            told, kept = self._call.remote(call.function, call.argument, *data)
-            futures.append(RayFuture(told, kept))
+            reply, kept = self._call.remote(call.function, call.argument, *data)
+            futures.append(RayFuture(reply, kept))
         return futures
 
     def _pieces(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
@@ -61,13 +61,13 @@ class RayEngine:
         for number, call in enumerate(calls):
             for place, (kept, first, last) in enumerate(call.slices):
                 wanted.setdefault(kept, []).append((number, place, first, last))
-        found: list[list[Any]] = [[None] * len(call.slices) for call in calls]
+        pieces: list[list[Any]] = [[None] * len(call.slices) for call in calls]
         for kept, cuts in wanted.items():
             places = [(first, last) for _, _, first, last in cuts]
-            made = self._cut.options(num_returns=len(cuts)).remote(kept, places)
-            for (number, place, _, _), piece in zip(cuts, _listed(made), strict=True):
-                found[number][place] = piece
-        return found
+            references = self._cut.options(num_returns=len(cuts)).remote(kept, places)
+            for (number, place, _, _), piece in zip(cuts, _as_list(references), strict=True):
+                pieces[number][place] = piece
+        return pieces
 
     def close(self) -> None:
         if self._owned:
@@ -75,34 +75,34 @@ class RayEngine:
 
 
 class RayFuture(Future[Returned]):
-    """The future of a call. ``told`` and ``kept`` are Ray's references."""
+    """The future of a call. ``reply`` and ``kept`` are Ray's references."""
 
-    def __init__(self, told: Any, kept: Any) -> None:
+    def __init__(self, reply: Any, kept: Any) -> None:
         super().__init__()
-        self._told = told
+        self._reply = reply
         self._kept = kept
-        told.future().add_done_callback(self._ended)
+        reply.future().add_done_callback(self._ended)
 
-    def _ended(self, told: Future[bytes]) -> None:
+    def _ended(self, reply: Future[bytes]) -> None:
         kept, self._kept = self._kept, None
         if not self.set_running_or_notify_cancel():
             return
-        if (error := told.exception()) is not None:
+        if (error := reply.exception()) is not None:
             self.set_exception(error)
         else:
-            self.set_result(Returned(told.result(), kept))
+            self.set_result(Returned(reply.result(), kept))
 
     def cancel(self) -> bool:
         """Cancel the call. Ray interrupts running tasks."""
         cancelled = super().cancel()
         if cancelled:
-            ray.cancel(self._told)
+            ray.cancel(self._reply)
         return cancelled
 
 
-def _listed(made: Any) -> list[Any]:
+def _as_list(references: Any) -> list[Any]:
     """Always return a list. Ray returns a single result without one."""
-    return made if isinstance(made, list) else [made]
+    return references if isinstance(references, list) else [references]
 
 
 def _call(function: EngineFunction, argument: bytes, *data: bytes) -> tuple[bytes, bytes]:

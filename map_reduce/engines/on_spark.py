@@ -5,7 +5,7 @@
     calls with slices:   cut ◀───────────────┘
                           └─▶ partitionBy(number of the call) ──▶ function ──▶ as above
 
-So data between tasks goes through Spark's own shuffle, and only ``told`` is sent to this process.
+So data between tasks goes through Spark's own shuffle, and only ``reply`` is sent to this process.
 """
 
 from __future__ import annotations
@@ -141,12 +141,12 @@ class SparkBatch:
             context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
             rows = self._rows().persist(StorageLevel.MEMORY_AND_DISK)
             cached = CachedRows(self._engine, rows)
-            told = rows.map(_without_kept).collect()
+            reply = rows.map(_without_kept).collect()
         except BaseException as error:  # noqa: BLE001  raised by the futures
             for future in self.futures:
                 future.end(error)
             return
-        for number, problem, answer in told:
+        for number, problem, answer in reply:
             if problem:
                 self.futures[number].end(ClusterError(problem))
             else:
@@ -154,17 +154,17 @@ class SparkBatch:
 
     def _rows(self) -> Any:
         context, calls = self._engine.context, self._calls
-        orders = [(number, (call.function, call.argument)) for number, call in enumerate(calls)]
+        numbered = [(number, (call.function, call.argument)) for number, call in enumerate(calls)]
         wanted: dict[CachedRows, dict[int, list[SparkCut]]] = {}
         for reader, call in enumerate(calls):
             for place, ((cached, number), first, last) in enumerate(call.slices):
                 cuts = wanted.setdefault(cached, {}).setdefault(number, [])
                 cuts.append(SparkCut(reader, place, first, last))
-        given = context.parallelize(orders, len(orders))
+        call_rdd = context.parallelize(numbered, len(numbered))
         if not wanted:
-            return given.map(_call)
+            return call_rdd.map(_call)
         pieces = [cached.rows.flatMap(partial(_cut, cuts)) for cached, cuts in wanted.items()]
-        sent = context.union([given.map(_as_piece), *pieces])
+        sent = context.union([call_rdd.map(_as_piece), *pieces])
         return sent.partitionBy(len(calls), int).mapPartitions(_call_with_pieces)
 
     def cancel(self) -> None:
@@ -198,13 +198,13 @@ class SparkFuture(Future[Returned]):
         return cancelled
 
 
-def _call(order: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
-    number, (function, argument) = order
+def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
+    number, (function, argument) = call
     try:
-        told, kept = function(argument, data)
+        reply, kept = function(argument, data)
     except Exception as error:  # noqa: BLE001  otherwise Spark would repeat the other calls too
         return number, f"{type(error).__name__}: {error}", b"", b""
-    return number, "", told, kept
+    return number, "", reply, kept
 
 
 def _without_kept(row: Row) -> tuple[int, str, bytes]:
@@ -217,9 +217,9 @@ def _cut(wanted: dict[int, list[SparkCut]], row: Row) -> Iterator[tuple[int, tup
         yield reader, (place, row[3][first:last])
 
 
-def _as_piece(order: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
+def _as_piece(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
     """The call itself, which comes before its input."""
-    return order[0], (-1, order[1])
+    return call[0], (-1, call[1])
 
 
 def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
@@ -228,5 +228,5 @@ def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[R
     for number, (place, piece) in sent:
         calls.setdefault(number, {})[place] = piece
     for number, pieces in calls.items():
-        order = pieces.pop(-1)
-        yield _call((number, order), [pieces[place] for place in sorted(pieces)])
+        call = pieces.pop(-1)
+        yield _call((number, call), [pieces[place] for place in sorted(pieces)])

@@ -24,36 +24,36 @@ GREETED_S_MAX = 120.0
 """An engine may have to start workers first."""
 
 
-def engine_of(given: Any) -> Engine:
+def engine_of(target: Any) -> Engine:
     """Return the engine at an address, or for an object of a cluster's library.
 
     Raises:
         ConfigError: this kind of engine is unknown, or its package is not installed.
         NoNodeError: no cluster answers.
     """
-    if isinstance(given, str):
-        kind, _, address = given.partition("://")
+    if isinstance(target, str):
+        kind, _, address = target.partition("://")
         if kind == "dask" or (kind == "ray" and address):
             Address.parse(address)  # raises a clear error if it is no address
         return _opener(kind)(address)
-    if hasattr(given, "submit") and hasattr(given, "slots") and hasattr(given, "close"):
-        engine: Engine = given
+    if hasattr(target, "submit") and hasattr(target, "slots") and hasattr(target, "close"):
+        engine: Engine = target
         return engine
-    if isinstance(given, Executor):
-        return ExecutorEngine(given)
-    family = type(given).__module__.partition(".")[0]
+    if isinstance(target, Executor):
+        return ExecutorEngine(target)
+    family = type(target).__module__.partition(".")[0]
     if family == "distributed":
         from map_reduce.engines.on_dask import DaskEngine
 
-        return DaskEngine(given)
+        return DaskEngine(target)
     if family == "pyspark":
         from map_reduce.engines.on_spark import SparkEngine
 
-        return SparkEngine(getattr(given, "sparkContext", given))
-    if getattr(given, "__name__", "") == "ray":
+        return SparkEngine(getattr(target, "sparkContext", target))
+    if getattr(target, "__name__", "") == "ray":
         return _opener("ray")("")
     raise ConfigError(
-        f"a {type(given).__name__} is not a cluster: pass an address, a Dask client, a Spark "
+        f"a {type(target).__name__} is not a cluster: pass an address, a Dask client, a Spark "
         "session, the module ray, an executor, or your own engine"
     )
 
@@ -80,39 +80,40 @@ def _opener(kind: str) -> Callable[[str], Engine]:
     raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
 
 
-def open_engine(given: Any) -> tuple[Access, str]:
-    """Start a node in this process whose tasks run on an engine. Also returns a description of the engine.
+def open_engine(target: Any) -> tuple[Access, str]:
+    """Start a node in this process whose tasks run on an engine. Also returns a description of the
+    engine.
 
     Raises:
         ConfigError, NoNodeError: see :func:`engine_of`; or the engine's workers run another version
             of Python or map-reduce.
     """
-    engine = engine_of(given)
+    engine = engine_of(target)
     with ExitStack() as undo:
         undo.callback(engine.close)
-        _greet(engine)
+        _check_versions(engine)
         cluster, config = ClusterConfig.from_environment(), NodeConfig.from_environment()
         scratch = Scratch()
         undo.callback(scratch.close)
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         undo.pop_all()  # from now on the pool and its node close them
     workers = Workplace(scratch, pool, Elsewhere(engine.slots, pool.sees))
-    where = given if isinstance(given, str) else type(engine).__name__
+    where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=pool.slots)
-    access = embed_with(workers, cluster, config)
-    return access, f"using {where}, {engine.slots} slots"
+    session = embed_with(workers, cluster, config)
+    return session, f"using {where}, {engine.slots} slots"
 
 
-def _greet(engine: Engine) -> None:
+def _check_versions(engine: Engine) -> None:
     """Check that a worker runs the same versions as this process."""
     advice = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
     try:
-        told = engine.submit([EngineCall(host.greet, b"")])[0].result(GREETED_S_MAX).told
+        reply = engine.submit([EngineCall(host.greet, b"")])[0].result(GREETED_S_MAX).told
     except Exception as error:  # engines can raise anything
         raise ClusterError(
             f"the engine's workers do not answer: {type(error).__name__}: {error}; {advice}"
         ) from error
-    worker = msgpack_decoder(host.EngineWorker).decode(told)
+    worker = msgpack_decoder(host.EngineWorker).decode(reply)
     if (worker.version, worker.python) != (VERSION, PYTHON):
         raise ConfigError(
             f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "

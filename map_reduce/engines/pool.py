@@ -100,13 +100,15 @@ class EnginePool:
         # Only the thread uses the rest.
         self._batch: list[Assignment] = []
         self._kept: dict[str, Kept] = {}
-        self._lacking: dict[str, list[Assignment]] = {}  # tasks that wait for bytes under way
+        self._awaiting_upload: dict[
+            str, list[Assignment]
+        ] = {}  # tasks that wait for bytes under way
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
 
     def submit(self, task: Assignment) -> None:
-        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records and
-        printed lines arrive only with its end.
+        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records
+        and printed lines arrive only with its end.
         """
         with self._lock:
             if self._closed:
@@ -119,18 +121,19 @@ class EnginePool:
         """Does nothing: the engine already has its workers."""
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """Cancel matching attempts. If only the job is given, it is over, and the engine forgets its data."""
+        """Cancel matching attempts. If only the job is given, it is over, and the engine forgets
+        its data."""
         with self._lock:
             stopped = {
-                one: future
-                for one, future in self._tasks.items()
-                if matches(one.order.attempt, job_id, *further)
+                task: future
+                for task, future in self._tasks.items()
+                if matches(task.order.attempt, job_id, *further)
             }
-            for one, future in stopped.items():
-                one.stopped = True
-                del self._tasks[one]
+            for task, future in stopped.items():
+                task.stopped = True
+                del self._tasks[task]
                 if future is not None:
-                    self._events.put(partial(_cancel, one, future))
+                    self._events.put(partial(_cancel, task, future))
         if not further:
             self._events.put(partial(self._forget, job_id))
 
@@ -168,10 +171,10 @@ class EnginePool:
     def sees(self, files: Sequence[FileStamp]) -> bool:
         """Whether the engine's workers see the same files. Asks as many workers as can answer at
         once. False if they do not answer."""
-        call = EngineCall(host.look, msgspec.msgpack.encode(tuple(files)))
+        call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
-            looks = self._engine.submit([call] * min(self._engine.slots, 16))
-            return all(look.result(LOOK_S_MAX).told for look in looks)
+            checks = self._engine.submit([call] * min(self._engine.slots, 16))
+            return all(check.result(LOOK_S_MAX).told for check in checks)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return False
@@ -182,7 +185,7 @@ class EnginePool:
             try:
                 event = self._events.get(timeout=GATHER_S if self._batch else None)
             except Empty:
-                self._begin()
+                self._send_batch()
                 continue
             if event is None:
                 return
@@ -193,9 +196,9 @@ class EnginePool:
             except Exception:  # noqa: BLE001  the thread must continue
                 _log.exception("an event of an engine could not be processed")
             if self._batch and time.monotonic() - since_s > GATHER_S_MAX:
-                self._begin()
+                self._send_batch()
 
-    def _begin(self) -> None:
+    def _send_batch(self) -> None:
         """Send the collected attempts to the engine."""
         tasks, calls = [], []
         batch, self._batch[:] = [*self._batch], []
@@ -203,10 +206,10 @@ class EnginePool:
             if task.stopped:
                 continue
             try:
-                calls.append(self._call_for(task))
+                calls.append(self._build_call(task))
                 tasks.append(task)
-            except Lacking as lacking:
-                self._lend(lacking, task)
+            except Lacking as needed:
+                self._upload(needed, task)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
                 self._failed(task, error)
         if not tasks:
@@ -238,19 +241,19 @@ class EnginePool:
         """Called by a thread of the engine."""
         self._events.put(partial(self._ended, task, call, future))
 
-    def _call_for(self, task: Assignment) -> EngineCall:
+    def _build_call(self, task: Assignment) -> EngineCall:
         """Build the call for a task. Raises Lacking."""
         order, local, work = task.order, task.local, task.order.work
         slices: list[Slice] = []
         passed: tuple[bytes, ...] = ()
         if local.functions is not None:
             assert order.functions.ref is not None
-            slices.append(self._lent(order.functions.ref.name, local.functions))
+            slices.append(self._uploaded_slice(order.functions.ref.name, local.functions))
         if local.split is not None:
             assert isinstance(work, MapWork | WholeWork)
             split = work.split
             if isinstance(split, BlockItems | BlockText) and split.lasting:
-                slices.append(self._lent(split.ref.name, local.split))
+                slices.append(self._uploaded_slice(split.ref.name, local.split))
             else:
                 passed = (local.split.read_bytes(),)
         if isinstance(work, ReduceWork):
@@ -271,40 +274,40 @@ class EnginePool:
         stop = partial(host.stop, order.attempt)
         return EngineCall(host.attempt, msgspec.msgpack.encode(hosted), tuple(slices), stop)
 
-    def _lent(self, name: str, path: Path) -> Slice:
+    def _uploaded_slice(self, name: str, path: Path) -> Slice:
         """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
         if name not in self._kept:
             raise Lacking(name, path)
         return self._kept[name].slice()
 
-    def _lend(self, lacking: Lacking, task: Assignment) -> None:
+    def _upload(self, needed: Lacking, task: Assignment) -> None:
         """Upload shared input, and let the task wait until the engine has it."""
-        waiting = self._lacking.setdefault(lacking.name, [])
+        waiting = self._awaiting_upload.setdefault(needed.name, [])
         waiting.append(task)
         if len(waiting) > 1:
             return
         try:
-            data = lacking.path.read_bytes()
+            data = needed.path.read_bytes()
             future = self._engine.submit([EngineCall(host.keep, data)])[0]
         except Exception as error:  # noqa: BLE001  an engine can raise anything
-            self._lent_in_vain(lacking.name, error)
+            self._upload_failed(needed.name, error)
             return
 
         def arrived(future: Future[Returned]) -> None:
-            self._events.put(partial(self._has_lent, lacking.name, len(data), future))
+            self._events.put(partial(self._upload_done, needed.name, len(data), future))
 
         future.add_done_callback(arrived)
 
-    def _has_lent(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
+    def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
             self._kept[name] = Kept(future.result().kept, size_bytes)
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
-            self._lent_in_vain(name, error)
+            self._upload_failed(name, error)
         else:
-            self._batch += self._lacking.pop(name, [])
+            self._batch += self._awaiting_upload.pop(name, [])
 
-    def _lent_in_vain(self, name: str, error: BaseException) -> None:
-        for task in self._lacking.pop(name, []):
+    def _upload_failed(self, name: str, error: BaseException) -> None:
+        for task in self._awaiting_upload.pop(name, []):
             self._failed(task, error)
 
     def _ended(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
@@ -316,7 +319,7 @@ class EnginePool:
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._failed(task, error)
             return
-        outcome, made = hosted.outcome, None
+        outcome, output = hosted.outcome, None
         self._sites.note(hosted.site)
         if call is not None and isinstance(outcome, Failed) and outcome.is_local:
             self._follow(task, None, Search(self._engine, self._sites, call, hosted).future)
@@ -326,24 +329,24 @@ class EnginePool:
             self._kept[name] = Kept(returned.kept, sum(outcome.sizes))
             outcome = msgspec.structs.replace(outcome, name=name)
         elif hosted.result is not None:
-            made = task.delivery(self._scratch)
-            made.write_bytes(hosted.result)
+            output = task.delivery(self._scratch)
+            output.write_bytes(hosted.result)
         if hosted.lines:
             task.wrote(hosted.lines)
-        self._report(task, outcome, made)
+        self._report(task, outcome, output)
 
     def _failed(self, task: Assignment, error: BaseException) -> None:
-        said = str(error) or "it was cancelled or lost"
-        what = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {said}"
+        reason = str(error) or "it was cancelled or lost"
+        what = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {reason}"
         self._report(task, Failed(Failure(ClusterError.__name__, what), retry=True), None)
 
-    def _report(self, task: Assignment, outcome: Outcome, made: Path | None) -> None:
+    def _report(self, task: Assignment, outcome: Outcome, output: Path | None) -> None:
         with self._lock:
             wanted = self._tasks.pop(task, self) is not self
         if wanted:
-            task.ended(outcome, made)
-        elif made is not None:
-            made.unlink()
+            task.ended(outcome, output)
+        elif output is not None:
+            output.unlink()
 
     def _forget(self, job_id: str) -> None:
         for name in [name for name in self._kept if names.job_of(name) == job_id]:

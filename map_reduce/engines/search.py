@@ -100,24 +100,24 @@ class Search:
     def _search(self) -> Returned:
         assert isinstance(self._first.outcome, Failed)
         failures = {self._first.site: self._first.outcome}
-        waves_in_vain = 0
+        declined_waves = 0
         while self._sites.current() - failures.keys() and not self.future.cancelled():
-            if waves_in_vain == WAVES_MAX:
+            if declined_waves == WAVES_MAX:
                 raise ClusterError(
                     "some workers never got the task, which failed on the others: "
                     + self._first.outcome.failure.message
                 )
-            copies = min(self._engine.slots, 2**waves_in_vain)
+            copies = min(self._engine.slots, 2**declined_waves)
             self._wave = self._engine.submit([self._copy(tuple(failures))] * copies)
-            waves_in_vain += 1
+            declined_waves += 1
             for returned in [future.result() for future in self._wave]:
                 if not returned.told:
                     continue  # declined
                 hosted = msgpack_decoder(host.HostedOutcome).decode(returned.told)
                 if not (isinstance(hosted.outcome, Failed) and hosted.outcome.is_local):
                     return returned
-                failures[hosted.site], waves_in_vain = hosted.outcome, 0
-        outcome = replace(self._first, outcome=_merged([*failures.values()]))
+                failures[hosted.site], declined_waves = hosted.outcome, 0
+        outcome = replace(self._first, outcome=_merge_failures([*failures.values()]))
         return Returned(msgspec.msgpack.encode(outcome), None)
 
     def _copy(self, tried: tuple[str, ...]) -> EngineCall:
@@ -130,11 +130,13 @@ class Search:
         return self._call._replace(argument=argument)
 
 
-def _merged(failures: Sequence[Failed]) -> Failed:
+def _merge_failures(failures: Sequence[Failed]) -> Failed:
     """One failure for all sites. Only records that failed on each of them remain doubtful."""
     with_doubts = [failed for failed in failures if failed.doubtful]
     if not with_doubts:
-        crashes = {one.suspect: one for one in failures if one.suspect and one.suspect.sure}
+        crashes = {
+            failed.suspect: failed for failed in failures if failed.suspect and failed.suspect.sure
+        }
         return crashes[furthest(*crashes)] if crashes else failures[0]
     first, *others = with_doubts
     common = set(first.doubtful).intersection(*(failed.doubtful for failed in others))

@@ -21,7 +21,7 @@ class Allocator:
         self._trim = getattr(library, "malloc_trim", None)
         self._next_s = 0.0
 
-    def see_to(self, now_s: float) -> None:
+    def trim_if_due(self, now_s: float) -> None:
         """Return unused memory if it is time to do so again; takes milliseconds."""
         if self._trim is not None and now_s >= self._next_s:
             self._next_s = now_s + TRIM_INTERVAL_S

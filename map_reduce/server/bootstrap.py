@@ -61,15 +61,15 @@ def join_or_found(
     order = in_turn([me, *seeds])
     others = [address for address in order if address != me]
     until_s = now_s() + order.index(me) * TURN_S
-    told = set()
+    logged = set()
     for first in itertools.count(0, SEEDS_AT_A_TIME):
         start = first % max(1, len(others))
         try:
             return join(others[start : start + SEEDS_AT_A_TIME])
         except ClusterError as error:
-            if str(error) not in told:
+            if str(error) not in logged:
                 log.info("no ring yet: %s", error)
-            told.add(str(error))
+            logged.add(str(error))
         if now_s() >= until_s:
             log.info("no other node is in a ring, so this node starts a new one")
             return found()

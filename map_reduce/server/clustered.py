@@ -1,8 +1,8 @@
 """Builds the parts of a node that deal with its neighbours.
 
 They find the node's place in the ring, keep copies of blocks and members of records on it, and
-notice what is wrong with it. A node in a script uses ``standalone.py`` instead, unless it has a data
-folder.
+notice what is wrong with it. A node in a script uses ``standalone.py`` instead, unless it has a
+data folder.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ def is_frozen(peers: Peers, address: Address) -> bool:
 
 
 class Neighbourhood:
-    """Builds block repair, record repair and health checks for a node that has neighbours. The constructor starts no thread.
+    """Builds block repair, record repair and health checks for a node that has neighbours. The
+    constructor starts no thread.
 
     Args:
         end_job, changed: see :class:`~map_reduce.blocks.repair.Repair`.

@@ -64,7 +64,8 @@ def _workers_in_memory() -> int:
 
 
 def crowding(slots: int) -> str:
-    """Return advice if the memory is too small for this many worker processes; "" if it is enough."""
+    """Return advice if the memory is too small for this many worker processes; "" if it is
+    enough."""
     fitting = _workers_in_memory()
     if slots <= fitting:
         return ""
@@ -84,17 +85,17 @@ class _Settings:
         Raises:
             ConfigError: a variable's text has the wrong type, or is out of bounds.
         """
-        given: dict[str, Any] = {}
+        values: dict[str, Any] = {}
         for setting in fields(cls):
             variable = setting.metadata["variable"]
             if text := environ.get(variable, "").strip():
                 kind = {"int": int, "float": float, "Path | None": Path}.get(str(setting.type), str)
                 try:
-                    given[setting.name] = kind(text)
+                    values[setting.name] = kind(text)
                 except ValueError:
                     noun = {"int": "a whole number", "float": "a number"}[str(setting.type)]
                     raise ConfigError(f"{variable}={text!r} is not {noun}") from None
-        return cls(**given)
+        return cls(**values)
 
     def __post_init__(self) -> None:
         for setting in fields(self):
@@ -173,13 +174,13 @@ class ClusterConfig(_Settings):
 
     def settings(self) -> dict[str, int | float | str]:
         """Return the settings as plain values, for comparison between nodes."""
-        return {one.name: getattr(self, one.name) for one in fields(self)}
+        return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
-    def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Return advice about the first setting that differs from ``theirs``; "" if none does.
+    def differs_from(self, other: Mapping[str, object], where: str) -> str:
+        """Return advice about the first setting that differs from ``other``; "" if none does.
         Settings that an older version lacks count as their defaults."""
         for setting in fields(self):
-            here, there = getattr(self, setting.name), theirs.get(setting.name, setting.default)
+            here, there = getattr(self, setting.name), other.get(setting.name, setting.default)
             if here != there:
                 return (
                     f"{setting.name} is {here} here and {there} {where}; set "

@@ -45,13 +45,15 @@ def first_answer(
         for number, address in enumerate(addresses):
             share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
             try:
-                about = peers.request(address, GetCluster(), Cluster, timeout_s=max(0.05, share_s))
+                cluster = peers.request(
+                    address, GetCluster(), Cluster, timeout_s=max(0.05, share_s)
+                )
             except ClusterError as error:
                 problems.append(str(error))
                 busy = busy or (isinstance(error, Unreachable) and error.connected)
                 busy = busy or time.monotonic() - start_s < start_s_max
                 continue
-            return address, about
+            return address, cluster
         if busy:
             time.sleep(CONNECT_RETRY_S)
     raise NoNodeError("; ".join(problems))

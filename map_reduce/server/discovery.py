@@ -117,7 +117,8 @@ def decode_cluster_file(data: bytes, path: Path) -> ClusterFile:
 
 
 def remove_cluster_file(path: Path, cluster_id: str) -> None:
-    """Remove the file, unless it now names another cluster or a remote one. A remote cluster is the user's choice, which stays valid when that cluster runs again."""
+    """Remove the file, unless it now names another cluster or a remote one. A remote cluster is the
+    user's choice, which stays valid when that cluster runs again."""
     try:
         content = read_cluster_file(path)
     except ConfigError:
@@ -137,37 +138,40 @@ def find_cluster(address: str | None, environ: Mapping[str, str] = os.environ) -
         ConfigError: an address or the cluster file cannot be read.
     """
     if address is not None:
-        return _known(Found((Address.parse(address),), "the address given", True), environ)
-    if named := environ.get(ADDRESS_VARIABLE):
-        addresses = tuple(Address.parse(part.strip()) for part in named.split(","))
+        return _with_credentials(
+            Found((Address.parse(address),), "the address given", True), environ
+        )
+    if configured := environ.get(ADDRESS_VARIABLE):
+        addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))
         where = f"the environment variable {ADDRESS_VARIABLE}"
-        return _known(Found(addresses, where, True), environ)
-    return _in_cluster_file(environ)
+        return _with_credentials(Found(addresses, where, True), environ)
+    return _from_cluster_file(environ)
 
 
-def _known(found: Found, environ: Mapping[str, str]) -> Found:
+def _with_credentials(location: Found, environ: Mapping[str, str]) -> Found:
     """Add the credentials from the cluster file if that has one of the addresses."""
     if CERTS_VARIABLE not in environ:
         with contextlib.suppress(ConfigError):  # it is not needed
-            known = _in_cluster_file(environ)
-            if known is not None and {*known.addresses} & {*found.addresses}:
+            known = _from_cluster_file(environ)
+            if known is not None and {*known.addresses} & {*location.addresses}:
                 return msgspec.structs.replace(
-                    found, token_file=known.token_file, certs_folder=known.certs_folder
+                    location, token_file=known.token_file, certs_folder=known.certs_folder
                 )
-    return found
+    return location
 
 
 def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
-    """Return the folder of certificates that ``map-reduce use`` has saved, unless the environment names another."""
+    """Return the folder of certificates that ``map-reduce use`` has saved, unless the environment
+    names another."""
     if CERTS_VARIABLE in environ:
         return None
     with contextlib.suppress(ConfigError):
-        known = _in_cluster_file(environ)
+        known = _from_cluster_file(environ)
         return None if known is None else known.certs_folder
     return None
 
 
-def _in_cluster_file(environ: Mapping[str, str]) -> Found | None:
+def _from_cluster_file(environ: Mapping[str, str]) -> Found | None:
     path = cluster_file_path(environ)
     content = read_cluster_file(path)
     if content is None or not content.addresses:

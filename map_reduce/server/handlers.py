@@ -102,12 +102,12 @@ def answers_about_blocks(
 def answers_about_records(keep: Callable[[Any], Any], deletions: Deletions) -> RequestTable:
     """Return the handlers for requests about records. ``keep`` is that of the replica."""
 
-    def of_job(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
+    def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
         if deletions.is_forgotten(names.job_of(message.name)):
             return No(f"the job of record {message.name} has ended, and its record was deleted")
         return keep(message)
 
     return {
         **dict.fromkeys((GetReplica, ListRecords), keep),
-        **dict.fromkeys((GetRecord, PrepareRecord, AcceptRecord), of_job),
+        **dict.fromkeys((GetRecord, PrepareRecord, AcceptRecord), handle_job_record),
     }

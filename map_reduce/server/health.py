@@ -82,28 +82,28 @@ class NodeHealth:
         self._loops = loops
         self._is_frozen = is_frozen
         self._frozen: frozenset[Address] = frozenset()
-        self._turn = 0
+        self._probe_index = 0
         self._next_s: dict[str, float] = {}  # when to log each problem next
         self._have_ended = False
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
 
     def problems(self) -> tuple[HealthProblem, ...]:
         """Return all present problems."""
-        found = {
-            "ring": self._stuck() or self._why_cut_off(),
-            "records": self._records(),
+        texts = {
+            "ring": self._check_loops() or self._why_cut_off(),
+            "records": self._check_records(),
             "copies": self._repair.lateness(),
             "disk": self._room.shortage(),
-            "nodes": self._nodes(),
-            "certificates": self._certificates(),
+            "nodes": self._check_nodes(),
+            "certificates": self._check_certificates(),
         }
-        return tuple(HealthProblem(word, text) for word, text in found.items() if text)
+        return tuple(HealthProblem(word, text) for word, text in texts.items() if text)
 
     def step(self) -> None:
         """Store records again if that is possible, and log changes. Called by one thread."""
         if self._own.failure and not self._room.refusal():
             self._own.renew()
-        self._look_for_frozen()
+        self._probe_missing_nodes()
         now_s, problems = self._now_s(), self.problems()
         if (ended := have_ended(self._expires_at_s())) and not self._have_ended:
             self._next_s.pop("certificates", None)  # only their coming end was logged
@@ -111,37 +111,37 @@ class NodeHealth:
         for problem in problems:
             if now_s >= self._next_s.setdefault(problem.word, now_s + TOLD_AFTER_S):
                 self._next_s[problem.word] = now_s + TOLD_AGAIN_S
-                self._told.add(problem.word)
+                self._logged.add(problem.word)
                 advice = f". To do: {ADVICE[problem.word]}" if problem.word in ADVICE else ""
                 log.warning("problem with %s: %s%s", problem.word, problem.text, advice)
         for word in self._next_s.keys() - {problem.word for problem in problems}:
             del self._next_s[word]
-            if word in self._told:
-                self._told.discard(word)
+            if word in self._logged:
+                self._logged.discard(word)
                 log.warning("solved: problem with %s", word)
 
-    def _stuck(self) -> str:
+    def _check_loops(self) -> str:
         for loop in self._loops:
             if (for_s := loop.in_step_s) > STUCK_AFTER_S:
                 return f"the thread {loop.name} has been stuck for {for_s:.0f} s; restart this node"
         return ""
 
-    def _records(self) -> str:
+    def _check_records(self) -> str:
         failure = self._own.failure
         return f"this node cannot store records: {failure}" if failure else ""
 
-    def _look_for_frozen(self) -> None:
+    def _probe_missing_nodes(self) -> None:
         """Ask the missing nodes, a few in each step, since a frozen one cannot be started again."""
         count = self._headcount.count()
         missing = [address for address in count.missing if address not in count.addresses]
         frozen = {*self._frozen}.intersection(missing)
         for _ in missing[:ASKED_MAX]:
-            self._turn += 1
-            address = missing[self._turn % len(missing)]
+            self._probe_index += 1
+            address = missing[self._probe_index % len(missing)]
             (frozen.add if self._is_frozen(address) else frozen.discard)(address)
         self._frozen = frozenset(frozen)
 
-    def _nodes(self) -> str:
+    def _check_nodes(self) -> str:
         count = self._headcount.count()
         if not 0 < count.here < count.wanted:
             return ""
@@ -155,7 +155,7 @@ class NodeHealth:
         text += f"; missing: {', '.join(missing)}" if missing else ""
         return text + (f"; frozen or overloaded: {', '.join(frozen)}" if frozen else "")
 
-    def _certificates(self) -> str:
+    def _check_certificates(self) -> str:
         expires_at_s = self._expires_at_s()
         if expires_at_s is None or (days := (expires_at_s - time.time()) / DAY_S) >= WARN_DAYS:
             return ""

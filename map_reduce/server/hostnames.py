@@ -1,6 +1,7 @@
 """Resolves the host names with which a node is started.
 
-In a container service, a name can appear late and can stand for many nodes. A *seed* is the address or name of a node that another node joins.
+In a container service, a name can appear late and can stand for many nodes. A *seed* is the address
+or name of a node that another node joins.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ Resolve = Callable[[str], Sequence[str]]
 def addresses_of(host: str) -> Sequence[str]:
     """Return the addresses of a name, in a fixed order; an address returns itself. Raises
     OSError."""
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return sorted({str(sockaddr[0]) for *_, sockaddr in found})
+    resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return sorted({str(sockaddr[0]) for *_, sockaddr in resolved})
 
 
 def own_addresses_of(host: str, resolve: Resolve = addresses_of) -> Sequence[str]:
@@ -51,10 +52,10 @@ def own_addresses_of(host: str, resolve: Resolve = addresses_of) -> Sequence[str
     Raises:
         OSError: the name has no address, or only addresses of other machines.
     """
-    found = resolve(host)
-    own = [address for address in found if address == host or is_own_address(address)]
+    resolved = resolve(host)
+    own = [address for address in resolved if address == host or is_own_address(address)]
     if not own:
-        raise OSError(f"none of this machine: it stands for {' and '.join(found)}")
+        raise OSError(f"none of this machine: it stands for {' and '.join(resolved)}")
     return own
 
 
@@ -68,15 +69,15 @@ def own_host(host: str, resolve: Resolve = addresses_of) -> str:
         return host
     name = socket.gethostname()
     try:
-        found = [a for a in resolve(name) if not Address(a, 0).is_loopback]
+        resolved = [a for a in resolve(name) if not Address(a, 0).is_loopback]
     except OSError as error:
         raise ConfigError(f"MR_HOST=auto: the name {name!r} has no address ({error})") from error
-    if not found:
+    if not resolved:
         raise ConfigError(
             f"MR_HOST=auto: the name {name!r} is known only on this machine; set the address at "
             "which the other nodes reach it"
         )
-    return found[0]
+    return resolved[0]
 
 
 def await_name(
@@ -102,13 +103,13 @@ def await_name(
                 problems.append(f"the name {name!r} has no address ({error.strerror or error})")
             else:
                 return
-        said = "; ".join(problems)
+        summary = "; ".join(problems)
         if now_s() >= until_s:
             raise ConfigError(
-                f"{said}, after {NAME_S_MAX:g} s; correct the name, or use an address"
+                f"{summary}, after {NAME_S_MAX:g} s; correct the name, or use an address"
             )
         if tries == 1:
-            log.warning("%s; trying again for up to %g s", said, NAME_S_MAX)
+            log.warning("%s; trying again for up to %g s", summary, NAME_S_MAX)
         wait_s(NAME_RETRY_S)
 
 
@@ -117,20 +118,21 @@ def all_behind(seeds: Sequence[Address], resolve: Resolve = addresses_of) -> lis
 
     A name that cannot be looked up stays as it is: the other seeds can be enough.
     """
-    found: dict[Address, None] = {}
+    resolved: dict[Address, None] = {}
     for seed in seeds:
         try:
             hosts = resolve(seed.host)
         except OSError as error:
             log.info("the name %r has no address yet: %s", seed.host, error)
             hosts = ()
-        found.update((Address(host, seed.port), None) for host in hosts if len(hosts) > 1)
-        found[seed] = None
-    return list(found)
+        resolved.update((Address(host, seed.port), None) for host in hosts if len(hosts) > 1)
+        resolved[seed] = None
+    return list(resolved)
 
 
-def _addresses_soon(resolver: Resolver) -> Resolve:
-    """Return a function that resolves names, and fails if the name server is silent for a second."""
+def _resolve_with_timeout(resolver: Resolver) -> Resolve:
+    """Return a function that resolves names, and fails if the name server is silent for a
+    second."""
     return lambda host: sorted(resolver.addresses(host, time.monotonic() + ANSWER_S_MAX))
 
 
@@ -153,14 +155,14 @@ class NamedSeeds:
     ) -> None:
         self.names = [seed for seed in seeds if not is_ip_address(seed.host)]
         self._remember = remember
-        self._resolve = resolve or _addresses_soon(Resolver())
+        self._resolve = resolve or _resolve_with_timeout(Resolver())
         self._pause_s = LOOK_UP_S_MIN
 
     def step(self) -> None:
         """Look up some of the names, and remember some nodes behind them."""
         names = random.sample(self.names, min(len(self.names), SEEDS_AT_A_TIME))
-        found = all_behind(names, self._resolve)
-        self._remember(random.sample(found, min(len(found), SEEDS_AT_A_TIME)))
+        resolved = all_behind(names, self._resolve)
+        self._remember(random.sample(resolved, min(len(resolved), SEEDS_AT_A_TIME)))
         self._pause_s = min(LOOK_UP_S_MAX, 2 * self._pause_s)
 
     def pause_s(self) -> float:

@@ -11,7 +11,8 @@ log = Log(__name__)
 
 
 def record_unreported_end(history: History, own: OwnReplica, job_id: str) -> None:
-    """Copy a job's end from its record to the history, before the record is deleted. The master can have died before it reported the end."""
+    """Copy a job's end from its record to the history, before the record is deleted. The master can
+    have died before it reported the end."""
     if history.knows(job_id):
         return
     try:
@@ -24,7 +25,8 @@ def record_unreported_end(history: History, own: OwnReplica, job_id: str) -> Non
 
 
 def final_value(history: History, own: OwnReplica, job_id: str) -> bytes | None:
-    """Return the value of an ended job's record, if this node has it. A majority has certainly accepted the value only if the history has the same end."""
+    """Return the value of an ended job's record, if this node has it. A majority has certainly
+    accepted the value only if the history has the same end."""
     value = own.value_of(job_id)
     past = past_of_record(job_id, value)
     return value if past is not None and history.has(past) else None

@@ -63,37 +63,37 @@ class RingJoiner:
             ClusterError: no seed could be joined.
         """
         if found:
-            join_or_found(self._address, seeds, self._join, lambda: self._begin(seeds))
+            join_or_found(self._address, seeds, self._join, lambda: self._create(seeds))
         elif seeds:
             try:
                 self._join(seeds, START_S_MAX)
             except Refused:
-                if not self._return(last):
+                if not self._rejoin(last):
                     raise
-        elif not self._return(last):
+        elif not self._rejoin(last):
             others = last.others(self._address, self._config.cluster_id)
-            self._begin(others, last.cluster_id if others else "")
+            self._create(others, last.cluster_id if others else "")
 
-    def _return(self, last: LastRing) -> bool:
+    def _rejoin(self, last: LastRing) -> bool:
         """Join the node's last ring again, if some of its nodes are still there."""
         for address in last.others(self._address, self._config.cluster_id)[:OTHERS_ASKED_MAX]:
             try:
-                theirs = self._peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
-                if theirs.cluster_id == last.cluster_id:
+                remote = self._peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
+                if remote.cluster_id == last.cluster_id:
                     self._join([address])
                     return True
             except ClusterError as error:
                 log.info("not back in the last ring: %s", error)
         return False
 
-    def _begin(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
+    def _create(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
         """Begin a ring. If one of ``seeds`` begins one too, the two rings merge."""
         self._peers.cluster_id = self._config.cluster_id or cluster_id or uuid.uuid4().hex
         self._ring.create(seeds)
         self._answer_requests()
 
     def _join(self, seeds: Sequence[Address], start_s_max: float = 0.0) -> None:
-        self._peers.cluster_id = self._agree_with(seeds, start_s_max)
+        self._peers.cluster_id = self._fetch_cluster_id(seeds, start_s_max)
         if self._config.cluster_id not in ("", self._peers.cluster_id):
             raise ConfigError(
                 f"the cluster of {' and '.join(map(str, seeds))} is {self._peers.cluster_id}, "
@@ -102,21 +102,21 @@ class RingJoiner:
         self._answer_requests()
         self._ring.join(seeds)
 
-    def _agree_with(self, seeds: Sequence[Address], start_s_max: float) -> str:
+    def _fetch_cluster_id(self, seeds: Sequence[Address], start_s_max: float) -> str:
         """Return the cluster id of the ring behind ``seeds``; its settings must equal this
         node's."""
         try:
-            seed, theirs = first_answer(self._peers, seeds, start_s_max=start_s_max)
+            seed, remote = first_answer(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             raise Refused(f"none of the nodes to join answers: {error}") from None
-        self._compare(seed, theirs)
-        return theirs.cluster_id
+        self._check_compatible(seed, remote)
+        return remote.cluster_id
 
-    def _compare(self, seed: Address, theirs: Cluster) -> None:
-        if theirs.python != PYTHON:
+    def _check_compatible(self, seed: Address, remote: Cluster) -> None:
+        if remote.python != PYTHON:
             raise ConfigError(
-                f"this node runs Python {PYTHON}, the ring of {seed} Python {theirs.python}; "
+                f"this node runs Python {PYTHON}, the ring of {seed} Python {remote.python}; "
                 "functions can be sent only between equal minor versions"
             )
-        if problem := self._cluster.differs_from(theirs.settings, f"on the ring of {seed}"):
+        if problem := self._cluster.differs_from(remote.settings, f"on the ring of {seed}"):
             raise ConfigError(problem)

@@ -39,53 +39,56 @@ class _NodeCollector(Collector):
         self._vitals = vitals
 
     def collect(self) -> Iterable[Metric]:
-        now = self._vitals
+        vitals = self._vitals
         yield InfoMetricFamily(
             "map_reduce_node",
             "Versions that this node runs",
             {"version": VERSION, "python": PYTHON},
         )
-        yield _labelled(
+        yield _with_labels(
             GaugeMetricFamily(
                 "map_reduce_problem",
                 "1 if the node has this problem, named as by map-reduce ping",
                 labels=["word"],
             ),
-            {(word,): word in now.problems for word in PROBLEMS},
+            {(word,): word in vitals.problems for word in PROBLEMS},
         )
-        yield from _gauges(now)
-        yield _labelled(
+        yield from _gauges(vitals)
+        yield _with_labels(
             GaugeMetricFamily(
                 "map_reduce_jobs", "Jobs whose master is on this node, by state", labels=["state"]
             ),
-            {(state,): now.jobs.get(state, 0) for state in JOB_STATES},
+            {(state,): vitals.jobs.get(state, 0) for state in JOB_STATES},
         )
-        yield from _counters(now)
+        yield from _counters(vitals)
 
 
-def _gauges(now: Vitals) -> Iterator[Metric]:
+def _gauges(vitals: Vitals) -> Iterator[Metric]:
     values: dict[str, tuple[str, float]] = {
-        "nodes": ("Nodes that this node sees, including itself", now.nodes),
-        "nodes_expected": ("Nodes that the cluster should have", now.nodes_wanted),
-        "slots": ("Worker processes that can run at once", now.slots),
-        "slots_busy": ("Running attempts", now.slots_busy),
-        "worker_memory_bytes": ("Memory of the running worker processes", now.worker_memory_bytes),
-        "blocks": ("Blocks stored on this node", now.blocks),
-        "block_bytes": ("Size of the blocks stored on this node", now.block_bytes),
-        "blocks_short": ("Blocks owned by this node that have too few copies", now.blocks_short),
-        "records": ("Records stored on this node", now.records),
-        "disk_free_bytes": ("Free space on the fullest disk of this node", now.disk_free_bytes),
+        "nodes": ("Nodes that this node sees, including itself", vitals.nodes),
+        "nodes_expected": ("Nodes that the cluster should have", vitals.nodes_wanted),
+        "slots": ("Worker processes that can run at once", vitals.slots),
+        "slots_busy": ("Running attempts", vitals.slots_busy),
+        "worker_memory_bytes": (
+            "Memory of the running worker processes",
+            vitals.worker_memory_bytes,
+        ),
+        "blocks": ("Blocks stored on this node", vitals.blocks),
+        "block_bytes": ("Size of the blocks stored on this node", vitals.block_bytes),
+        "blocks_short": ("Blocks owned by this node that have too few copies", vitals.blocks_short),
+        "records": ("Records stored on this node", vitals.records),
+        "disk_free_bytes": ("Free space on the fullest disk of this node", vitals.disk_free_bytes),
     }
-    if now.certificates_end_at_s is not None:
+    if vitals.certificates_end_at_s is not None:
         text = "When this node's certificates end, in seconds since 1970"
-        values["certificates_end_seconds"] = text, now.certificates_end_at_s
+        values["certificates_end_seconds"] = text, vitals.certificates_end_at_s
     for name, (text, value) in values.items():
         yield GaugeMetricFamily(f"map_reduce_{name}", text, value)
 
 
-def _counters(now: Vitals) -> Iterator[Metric]:
-    done = now.done
-    yield _labelled(
+def _counters(vitals: Vitals) -> Iterator[Metric]:
+    done = vitals.done
+    yield _with_labels(
         CounterMetricFamily(
             "map_reduce_attempts",
             "Attempts that ended on this node",
@@ -97,7 +100,7 @@ def _counters(now: Vitals) -> Iterator[Metric]:
             for failed in (False, True)
         },
     )
-    yield _labelled(
+    yield _with_labels(
         CounterMetricFamily(
             "map_reduce_jobs_ended", "Ended jobs whose master was on this node", labels=["state"]
         ),
@@ -108,13 +111,13 @@ def _counters(now: Vitals) -> Iterator[Metric]:
         "shuffled_bytes": ("Map output bytes that this node reduced", done.shuffled_bytes),
         "spilled_bytes": ("Bytes written to disk because memory was full", done.spilled_bytes),
         "worker_cpu_seconds": ("Processor time of tasks", done.cpu_s),
-        "repair_bytes": ("Bytes sent to restore copies of blocks", now.repair_bytes),
+        "repair_bytes": ("Bytes sent to restore copies of blocks", vitals.repair_bytes),
     }
     for name, (text, value) in values.items():
         yield CounterMetricFamily(f"map_reduce_{name}", text, value)
 
 
-def _labelled(
+def _with_labels(
     family: GaugeMetricFamily | CounterMetricFamily, values: Mapping[tuple[str, ...], float]
 ) -> Metric:
     for labels, value in values.items():

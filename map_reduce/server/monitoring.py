@@ -51,41 +51,41 @@ class LatestVitals:
     """The state of the node, fetched when a client asks. Safe to use from many threads.
 
     Args:
-        look: returns the state; can take long, or raise ClusterError.
+        read_vitals: returns the state; can take long, or raise ClusterError.
     """
 
-    def __init__(self, look: Callable[[], Vitals]) -> None:
-        self._look = look
+    def __init__(self, read_vitals: Callable[[], Vitals]) -> None:
+        self._read_vitals = read_vitals
         self._threads = Threads("map-reduce-vitals", threads_max=1)
         self._changed = threading.Condition()
-        self._looking = False
-        self._looked_s = -FRESH_S
-        self._found: Vitals | None = None
+        self._refreshing = False
+        self._refreshed_s = -FRESH_S
+        self._vitals: Vitals | None = None
 
     def get(self) -> Vitals | None:
         """Return the state; None if the node does not answer."""
         with self._changed:
-            if time.monotonic() - self._looked_s < FRESH_S:
-                return self._found
-            before_s = self._looked_s
-            if not self._looking:
-                self._looking = True
-                self._threads.run(self._take)
-            self._changed.wait_for(lambda: self._looked_s > before_s, LOOK_S_MAX)
-            return self._found if self._looked_s > before_s else None
+            if time.monotonic() - self._refreshed_s < FRESH_S:
+                return self._vitals
+            before_s = self._refreshed_s
+            if not self._refreshing:
+                self._refreshing = True
+                self._threads.run(self._refresh)
+            self._changed.wait_for(lambda: self._refreshed_s > before_s, LOOK_S_MAX)
+            return self._vitals if self._refreshed_s > before_s else None
 
     def close(self) -> None:
         self._threads.close()
 
-    def _take(self) -> None:
-        found = None
+    def _refresh(self) -> None:
+        vitals = None
         try:
-            found = self._look()
+            vitals = self._read_vitals()
         except ClusterError as error:
             log.warning("this node does not answer its own request: %s", error)
         finally:
             with self._changed:
-                self._looking, self._looked_s, self._found = False, time.monotonic(), found
+                self._refreshing, self._refreshed_s, self._vitals = False, time.monotonic(), vitals
                 self._changed.notify_all()
 
 
@@ -93,12 +93,13 @@ class MonitoringAnswer(NamedTuple):
     """An HTTP answer."""
 
     status: HTTPStatus
-    kind: str
+    content_type: str
     text: bytes
 
 
 class MonitoringServer:
-    """An HTTP server that answers as long as it is open, even before the node starts and while it ends.
+    """An HTTP server that answers as long as it is open, even before the node starts and while it
+    ends.
 
     Args:
         at: where to listen; port 0 takes a free one.
@@ -121,9 +122,9 @@ class MonitoringServer:
         )
         self.address = Address(at.host, self._server.server_port)
 
-    def watch(self, look: Callable[[], Vitals]) -> None:
+    def watch(self, read_vitals: Callable[[], Vitals]) -> None:
         """Answer from now on with the state of this node."""
-        self._latest = LatestVitals(look)
+        self._latest = LatestVitals(read_vitals)
 
     def leave(self) -> None:
         """Answer from now on that there is no node, because it is about to end."""
@@ -148,9 +149,9 @@ class MonitoringServer:
         problems: tuple[str, ...] = ("ring",) if vitals is None else vitals.problems
         if path == "/alive" and vitals is not None:
             problems = ()
-        told = {"healthy": not problems, "problems": [{"word": word} for word in problems]}
+        response = {"healthy": not problems, "problems": [{"word": word} for word in problems]}
         status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
-        return MonitoringAnswer(status, "application/json", json.dumps(told).encode() + b"\n")
+        return MonitoringAnswer(status, "application/json", json.dumps(response).encode() + b"\n")
 
 
 def _metrics(vitals: Vitals | None, accept: str) -> MonitoringAnswer:
@@ -160,8 +161,8 @@ def _metrics(vitals: Vitals | None, accept: str) -> MonitoringAnswer:
         return MonitoringAnswer(HTTPStatus.NOT_IMPLEMENTED, TEXT, f"{WITHOUT_CLIENT}\n".encode())
     if vitals is None:
         return MonitoringAnswer(HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n")
-    text, kind = exposition(vitals, accept)
-    return MonitoringAnswer(HTTPStatus.OK, kind, text)
+    text, content_type = exposition(vitals, accept)
+    return MonitoringAnswer(HTTPStatus.OK, content_type, text)
 
 
 class _MonitoringHandler(BaseHTTPRequestHandler):
@@ -175,14 +176,14 @@ class _MonitoringHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Answer the request, and close the connection."""
-        told = self._answer(self.path.partition("?")[0], self.headers.get("Accept") or "")
-        self.send_response(told.status)
-        self.send_header("Content-Type", told.kind)
-        self.send_header("Content-Length", str(len(told.text)))
+        response = self._answer(self.path.partition("?")[0], self.headers.get("Accept") or "")
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.text)))
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(told.text)
+            self.wfile.write(response.text)
 
     do_HEAD = do_GET
 

@@ -9,8 +9,8 @@
     loops:  ring maintenance · directory of nodes · heartbeats and housekeeping · repair ·
             repair of records · watching the masters of other nodes' jobs · ticks of its own masters
 
-A node in a script has no neighbours: ``standalone.py`` has the few lines that it needs in place of the
-ring and the repair, and one thread runs its loops.
+A node in a script has no neighbours: ``standalone.py`` has the few lines that it needs in place of
+the ring and the repair, and one thread runs its loops.
 
 Simulated nodes have the same tables of what answers each request, and of what is done how often
 (:class:`JobsHere`, ``handlers.py``).
@@ -156,7 +156,7 @@ class Node:
         self._closers.callback(transport.close)
         try:
             self._build(workers)
-            self._enter(join, found)
+            self._start(join, found)
         except BaseException:
             self.close()
             raise
@@ -180,23 +180,23 @@ class Node:
         """Open the port, the local stores and the workers. Returns the temporary folder."""
         config, cluster = self.config, self.cluster
         address = self._transport.listen(Address(config.host, config.port))
-        kept = open_records(config.data_folder)
-        self._closers.callback(kept.close)
+        record_store = open_records(config.data_folder)
+        self._closers.callback(record_store.close)
         self.peers = Peers(
             self._transport,
             timeout_s=cluster.request_timeout_s,
-            me=Member(address, kept.incarnation),
+            me=Member(address, record_store.incarnation),
             handler=self.handle,
             deadlines=self._lateness,
         )
-        scratch, self._pool, self._elsewhere = workers or self._workplace(address)
+        scratch, self._pool, self._elsewhere = workers or self._start_workers(address)
         self._closers.callback(scratch.close)
         self._closers.callback(self._pool.close)
         self._store = open_blocks(config, scratch, alone=self._alone)
         self._closers.callback(self._store.close)
         self.history = open_history(config, scratch, alone=self._alone)
         self._closers.callback(self.history.close)
-        self._own = OwnReplica(address, kept)
+        self._own = OwnReplica(address, record_store)
         return scratch
 
     def _build_ring(self, alone: bool) -> None:
@@ -347,18 +347,18 @@ class Node:
         self._masters = Masters(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)
 
-    def _workplace(self, address: Address) -> Workplace:
-        beginnings = prepare(str(address), self.cluster, self.config)
+    def _start_workers(self, address: Address) -> Workplace:
+        starting = prepare(str(address), self.cluster, self.config)
         try:
-            return workplace(beginnings, self.config)
+            return workplace(starting, self.config)
         except BaseException:
-            beginnings.close()
+            starting.close()
             raise
 
-    def _enter(self, join: Sequence[Address], found: bool) -> None:
+    def _start(self, join: Sequence[Address], found: bool) -> None:
         """Start to answer requests, and become a member of the ring."""
         if self._near is None:
-            self._enter_alone()
+            self._start_standalone()
             return
         from map_reduce.jobs.master.long_poll import Holds, holds_max  # late: see _build
         from map_reduce.server.joining import RingJoiner
@@ -388,43 +388,43 @@ class Node:
         tasks: Mapping[str, LoopTask] = {
             "ring": (ring.maintain, ring.pause_s),
             "nodes": (partial(self._count_nodes, near), lambda: DIRECTORY_INTERVAL_S),
-            **self._tasks(),
+            **self._job_tasks(),
         }
         loops += [Loop(f"map-reduce-{name}", task, woke_late=late) for name, task in tasks.items()]
         loops.append(Loop("map-reduce-health", (near.health.step, lambda: HEALTH_INTERVAL_S)))
         if self.history.jobs_max:
-            hears = Hearsay(self.history, self.peers, lambda: self._directory.nodes)
-            task = hears.step, lambda: hears.pause_s
+            gossip = Hearsay(self.history, self.peers, lambda: self._directory.nodes)
+            task = gossip.step, lambda: gossip.pause_s
             loops.append(Loop("map-reduce-history", task, woke_late=late))
-        named = NamedSeeds(join, ring.remember_seeds)
-        if named.names:
-            loops.append(Loop("map-reduce-names", (named.step, named.pause_s)))
+        seed_names = NamedSeeds(join, ring.remember_seeds)
+        if seed_names.names:
+            loops.append(Loop("map-reduce-names", (seed_names.step, seed_names.pause_s)))
         for loop in loops:
             loop.start()
             self._closers.callback(loop.close)
         if self._alone:
-            shows = Loop("map-reduce-status-file", self._showing())
-            shows.start()
-            self._closers.callback(shows.close)
+            status_loop = Loop("map-reduce-status-file", self._status_file_task())
+            status_loop.start()
+            self._closers.callback(status_loop.close)
 
-    def _enter_alone(self) -> None:
+    def _start_standalone(self) -> None:
         self.peers.cluster_id = self.config.cluster_id or uuid.uuid4().hex
         self._answer_requests()
         forget = self._lone_records.step, lambda: FORGET_INTERVAL_S
-        tasks = *self._tasks().values(), forget, self._showing()
+        tasks = *self._job_tasks().values(), forget, self._status_file_task()
         # There is no other node, so none of these tasks has to wait, and one thread runs them all.
         # It begins late, since a thread that has work delays the script.
         rounds = Loop("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
 
-    def _showing(self) -> LoopTask:
+    def _status_file_task(self) -> LoopTask:
         """Return the task that publishes the jobs of a script for other programs of its user."""
-        showing = Showing(self.handle, self.outputs)
-        self._closers.callback(showing.close)
-        return showing.step, lambda: SHOWING_S
+        status_file = Showing(self.handle, self.outputs)
+        self._closers.callback(status_file.close)
+        return status_file.step, lambda: SHOWING_S
 
-    def _tasks(self) -> Mapping[str, LoopTask]:
+    def _job_tasks(self) -> Mapping[str, LoopTask]:
         def step(steps: Callable[[], Steps[None]]) -> None:
             self._driver.finish(steps())
 
@@ -474,23 +474,23 @@ class Node:
                 submit=self._masters.submit,
                 note_past=self.history.add,
             ),
-            **answers_about_records(self._keep_record, self.repair.deletions),
+            **answers_about_records(self._handle_record, self.repair.deletions),
             **answers_about_map_outputs(self._store, self.address),
-            GetCluster: lambda m: self._cluster(),
+            GetCluster: lambda m: self._describe_cluster(),
             ListPastJobs: self.history.listed,
             GetPastJobs: self.history.told,
             GetOutput: self.outputs.told,
             NewPastJobs: self.history.news,
-            CheckFiles: lambda m: FilesSeen(self._sees(m.files)),
-            GetNode: lambda m: self._about(),
+            CheckFiles: lambda m: FilesSeen(self._sees_files(m.files)),
+            GetNode: lambda m: self._status(),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
         }
 
-    def _sees(self, files: Sequence[FileStamp]) -> bool:
+    def _sees_files(self, files: Sequence[FileStamp]) -> bool:
         return all(map(sees, files)) if self._elsewhere is None else self._elsewhere.sees(files)
 
-    def _cluster(self) -> Message:
+    def _describe_cluster(self) -> Message:
         return Cluster(self.peers.cluster_id, self.cluster.settings(), PYTHON, VERSION)
 
     def _forget_job(self, job_id: str, blocks: bool) -> None:
@@ -500,12 +500,12 @@ class Node:
                 record_unreported_end(self.history, self._own, job_id)
             self.records.bury_job(job_id)
 
-    def _keep_record(self, message: Message) -> Message:
+    def _handle_record(self, message: Message) -> Message:
         reply = self.records.handle(message)
         assert reply is not None
         return reply
 
-    def _about(self) -> NodeStatus:
+    def _status(self) -> NodeStatus:
         predecessor, successors = self._ring.view()
         blocks, block_bytes = self._store.usage()
         return NodeStatus(
@@ -536,9 +536,9 @@ class Node:
         from map_reduce.server.vitals import Vitals  # late: scripts' nodes are not asked
 
         me = identifier_bytes(self.peers.member.identifier)
-        asked = Request(self.peers.cluster_id, None, FindSuccessor(me))
+        request = Request(self.peers.cluster_id, None, FindSuccessor(me))
         try:
-            route = self._transport.call(self.address, asked, ITSELF_S_MAX)
+            route = self._transport.call(self.address, request, ITSELF_S_MAX)
             has_place = isinstance(route, Route) and route.owns
         except ClusterError:
             if not have_ended(self._expires_at_s()):
@@ -555,7 +555,7 @@ class Node:
             nodes_wanted=count.wanted,
             slots=self.config.slots,
             slots_busy=len(running),
-            worker_memory_bytes=sum(one.memory_bytes for one in running),
+            worker_memory_bytes=sum(attempt.memory_bytes for attempt in running),
             blocks=blocks,
             block_bytes=block_bytes,
             blocks_short=near.repair.short,
@@ -578,7 +578,7 @@ class Node:
 
     def _count_nodes(self, near: Neighbourhood) -> None:
         self._directory.refresh()
-        near.headcount.look(node.member for node in self._directory.nodes)
+        near.headcount.update(node.member for node in self._directory.nodes)
 
     def _block_changed(self, name: str) -> None:
         self._masters.watcher.changed(name)

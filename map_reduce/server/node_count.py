@@ -42,10 +42,15 @@ class LastRing(msgspec.Struct, frozen=True):
     identities: dict[str, int] = {}
 
     def others(self, me: Address, cluster_id: str) -> tuple[Address, ...]:
-        """Return the other nodes, if this one is still at its address and is not configured for another cluster. At another address it can be a copy, which must not meet the original."""
+        """Return the other nodes, if this one is still at its address and is not configured for
+        another cluster. At another address it can be a copy, which must not meet the original."""
         if str(me) not in self.identities or cluster_id not in ("", self.cluster_id):
             return ()
-        return tuple(Address.parse(at) for at in self.identities if at != str(me))
+        return tuple(
+            Address.parse(address_text)
+            for address_text in self.identities
+            if address_text != str(me)
+        )
 
 
 class NodeCount(NamedTuple):
@@ -65,7 +70,8 @@ class NodeCount(NamedTuple):
 
 
 class Headcount:
-    """Compares the members of the ring with the expected ones. A loop calls :meth:`update`; any thread can call the other methods.
+    """Compares the members of the ring with the expected ones. A loop calls :meth:`update`; any
+    thread can call the other methods.
 
     Args:
         has_left: returns whether a member has announced that it leaves.
@@ -90,7 +96,7 @@ class Headcount:
         self._seen: dict[Member, int] = {}  # and their identities; 0 if unknown
         self._vanished: set[Member] = set()
         self._accepted = False
-        self.last = self._kept = self._read()
+        self.last = self._saved = self._read()
 
     def count(self) -> NodeCount:
         with self._lock:
@@ -103,26 +109,30 @@ class Headcount:
         """The last addresses of the missing nodes. A node that is here is known by its identity,
         as nodes can have exchanged their addresses, or else by its address."""
         last = dict(self.last.identities)
-        moved = {known: at for at, known in last.items() if known}
+        moved = {known: address_text for address_text, known in last.items() if known}
         new = []
         for member, identity in self._seen.items():
-            at = str(member)
+            address_text = str(member)
             if identity in moved:
                 last.pop(moved[identity], None)
-            elif not identity and last.get(at):
+            elif not identity and last.get(address_text):
                 return ()  # it has not reported its identity yet
             else:
-                new.append(at)
-        for at in new:
-            last.pop(at, None)
+                new.append(address_text)
+        for address_text in new:
+            last.pop(address_text, None)
         right = len(last) == self.last.wanted - len(self._seen)
         return tuple(map(Address.parse, last)) if right else ()
 
     def places(self) -> dict[int, Address]:
         """Where the records of each identity were when no node was missing."""
-        return {known: Address.parse(at) for at, known in self.last.identities.items() if known}
+        return {
+            known: Address.parse(address_text)
+            for address_text, known in self.last.identities.items()
+            if known
+        }
 
-    def look(self, members: Iterable[Member]) -> None:
+    def update(self, members: Iterable[Member]) -> None:
         """Note the present members, and save them if no node is missing."""
         now = sorted(members)
         known = {member: self._seen.get(member, 0) for member in now}
@@ -136,7 +146,7 @@ class Headcount:
                     self.last = msgspec.structs.replace(self.last, wanted=self.last.wanted - 1)
             self._seen = known
             if self.last.wanted <= len(known) or self._accepted:
-                self._complete()
+                self._mark_complete()
             self._accepted = False
             self._write()
 
@@ -145,10 +155,10 @@ class Headcount:
         them, so the number at the next update is accepted too."""
         with self._lock:
             self._accepted = True
-            self._complete()
+            self._mark_complete()
             self._write()
 
-    def _complete(self) -> None:
+    def _mark_complete(self) -> None:
         identities = {str(member): identity for member, identity in self._seen.items()}
         self.last = LastRing(len(self._seen), self._cluster_id(), identities)
         self._vanished.clear()
@@ -167,7 +177,7 @@ class Headcount:
 
     def _write(self) -> None:
         """Write the last ring if it has changed. If that fails, the next update tries again."""
-        if self._path is not None and self.last != self._kept:
+        if self._path is not None and self.last != self._saved:
             new = self._path.with_name(f"{FILE_NAME}.new")
             try:
                 new.write_bytes(msgspec.json.encode(self.last))
@@ -175,4 +185,4 @@ class Headcount:
             except OSError as error:
                 log.info("the nodes of the cluster could not be written to disk: %s", error)
                 return
-        self._kept = self.last
+        self._saved = self.last

@@ -69,21 +69,23 @@ def serve(
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []  # nohup
     for number in (signal.SIGINT, signal.SIGTERM, *hangup):
         signal.signal(number, lambda *_: stop.set())
-    proof = credentials(config.certs_folder)
+    own_credentials = credentials(config.certs_folder)
     config = dataclasses.replace(config, host=own_host(config.host))
     seeds = [seed for seed in all_behind(join) if seed != Address(config.host, config.port)]
     with contextlib.ExitStack() as closers:
-        monitoring = _monitoring(config)
+        monitoring = _start_monitoring(config)
         if monitoring is not None:
             closers.callback(monitoring.close)
         node = Node(
-            PyroTransport(proof, packing=bool(config.compression)),
+            PyroTransport(own_credentials, packing=bool(config.compression)),
             cluster=cluster,
             config=config,
             join=seeds,
             found=found,
             expires_at_s=lambda: (
-                proof.loaded.ends_at_s if isinstance(proof, Certificates) else None
+                own_credentials.loaded.ends_at_s
+                if isinstance(own_credentials, Certificates)
+                else None
             ),
         )
         closers.callback(node.close)
@@ -95,7 +97,7 @@ def serve(
                 config.slots,
                 advice,
             )
-        print(f"node {node.address} is up ({_closed_to_whom(proof)})", flush=True)
+        print(f"node {node.address} is up ({_describe_access(own_credentials)})", flush=True)
         if monitoring is not None:
             closers.callback(monitoring.leave)
             monitoring.watch(node.vitals)
@@ -105,12 +107,12 @@ def serve(
                 ready.write(f"{node.address}\n")
         if lifeline:
             signal_at_end(0, signal.SIGCONT, os.getpid())  # else it cannot stop while it is paused
-            threading.Thread(target=_wait_for_end, args=(stop,), daemon=True).start()
+            threading.Thread(target=_wait_for_lifeline, args=(stop,), daemon=True).start()
         # One wait for three causes: handlers only set events, and a signal wakes a main thread that
         # waits with a timeout.
         allocator = Allocator()
         while not (stop.wait(0.1) or node.stop_requested.is_set()):
-            allocator.see_to(time.monotonic())
+            allocator.trim_if_due(time.monotonic())
         end_within(stop_s_max(config))
 
 
@@ -120,7 +122,8 @@ def stop_s_max(config: NodeConfig) -> float:
 
 
 def end_within(seconds: float) -> None:
-    """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill it soon after, and report a failure."""
+    """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill
+    it soon after, and report a failure."""
 
     def end() -> None:
         log.warning("stopping takes longer than %g s, so this node ends without the rest", seconds)
@@ -132,7 +135,7 @@ def end_within(seconds: float) -> None:
     timer.start()
 
 
-def _monitoring(config: NodeConfig) -> MonitoringServer | None:
+def _start_monitoring(config: NodeConfig) -> MonitoringServer | None:
     """Start the monitoring server if the settings ask for it. Raises ConfigError if it cannot
     listen."""
     at = parse_metrics_address(config.metrics_address)
@@ -143,13 +146,15 @@ def _monitoring(config: NodeConfig) -> MonitoringServer | None:
     return MonitoringServer(at)
 
 
-def _closed_to_whom(proof: Credentials) -> str:
-    if isinstance(proof, Certificates):
-        return f"for holders of certificates; its own is valid until {proof.loaded.expires}"
+def _describe_access(own_credentials: Credentials) -> str:
+    if isinstance(own_credentials, Certificates):
+        return (
+            f"for holders of certificates; its own is valid until {own_credentials.loaded.expires}"
+        )
     return "for this user's processes on this machine"
 
 
-def _wait_for_end(stop: threading.Event) -> None:
+def _wait_for_lifeline(stop: threading.Event) -> None:
     # sys.stdin would be locked by the waiting thread when the interpreter ends.
     with contextlib.suppress(OSError):
         while os.read(0, 1):

@@ -1,7 +1,8 @@
 """Replaces the ring and the repair in a script's own node, which never has neighbours.
 
 Without neighbours, there is nothing to maintain, to copy or to move. What is left are a few rules
-about jobs that have ended, which this module shares with the repair of blocks and the repair of records. It exists so that a short script need not import these two and the ring, which would take
+about jobs that have ended, which this module shares with the repair of blocks and the repair of
+records. It exists so that a short script need not import these two and the ring, which would take
 it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with a data folder.
 """
 

@@ -1,15 +1,15 @@
 """Publishes the jobs of a script in a file, while a dashboard is open.
 
-A script's own node has no socket, so other programs cannot ask it. Instead, an open page touches a
-file in the user's state folder again and again, and each script that notices this writes down the
-state of its jobs::
+A script's own node has no socket, so other programs cannot ask it. Instead, an open dashboard
+touches a file in the user's state folder again and again, and each script that notices this writes
+down the state of its jobs::
 
-    state folder/scripts/looked-at       touched by the page, again and again
+    state folder/scripts/looked-at       touched by the dashboard, again and again
                         /host-4711       written by a script each second, as long as that goes on
 
-Without an open page, a script only checks the time of one file. The folder and its files belong to
-this user alone. A script that ends while a page is open leaves a last description, and the page
-deletes it after reading.
+Without an open dashboard, a script only checks the time of one file. The folder and its files
+belong to this user alone. A script that ends while a dashboard is open leaves a last description,
+and the dashboard deletes it after reading.
 """
 
 from __future__ import annotations
@@ -45,12 +45,16 @@ log = Log(__name__)
 
 LOOKED_AT = "looked-at"
 SHOWING_S = 1.0
-"""Pause between two checks for an open page, and between two descriptions."""
+"""Pause between two checks for an open dashboard, and between two descriptions."""
 
 LOOKED_AT_S = 6.0
-"""A page counts as open for this long after it has touched the file."""
+"""A dashboard counts as open for this long after it has touched the file."""
 
-PLAIN = frozenset(one for one in map(chr, range(128)) if one.isalnum() or one in "@%+=:,./-_")
+PLAIN = frozenset(
+    character
+    for character in map(chr, range(128))
+    if character.isalnum() or character in "@%+=:,./-_"
+)
 """Words of these characters need no quotes in a shell."""
 
 COMMAND_MAX = 2000
@@ -79,7 +83,8 @@ class JobPrints(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a script's status file. ``command`` starts the script again, if it is known. ``prints`` also has released jobs. ``ended``: the script has ended."""
+    """The contents of a script's status file. ``command`` starts the script again, if it is known.
+    ``prints`` also has released jobs. ``ended``: the script has ended."""
 
     pid: int
     command: str
@@ -108,44 +113,44 @@ class Showing:
         self._outputs = outputs
         self._find_folder = folder
         self._folder: Path | None = None
-        self._fails = False
+        self._failed = False
         self._path: Path | None = None
         self._touched_ns = 0
         self._seen_s = -LOOKED_AT_S
 
     def step(self) -> None:
-        """Write the description if a page is open."""
+        """Write the description if a dashboard is open."""
         self._write(ended=False)
 
     def _write(self, *, ended: bool) -> None:
-        if self._fails:
+        if self._failed:
             return
         try:
             folder = self._folder = self._folder or self._find_folder()
-            if self._is_looked_at(folder / LOOKED_AT):
+            if self._has_viewer(folder / LOOKED_AT):
                 self._path = self._path or folder / f"{os.uname().nodename}-{os.getpid()}"
-                write_private(self._path, msgspec.msgpack.encode(self._told(ended=ended)))
+                write_private(self._path, msgspec.msgpack.encode(self._collect(ended=ended)))
             else:
-                self._withdraw()
+                self._remove_file()
         except (OSError, RuntimeError) as error:  # no home, a full disk, or no permission to write
-            self._fails = True
+            self._failed = True
             log.info("the jobs of this script cannot be shown to other programs: %s", error)
 
     def close(self) -> None:
         """Write the last description. Call this while the script's node still answers."""
         self._write(ended=True)
 
-    def _withdraw(self) -> None:
+    def _remove_file(self) -> None:
         if self._path is not None:
             self._path.unlink(missing_ok=True)
             self._path = None
 
-    def _is_looked_at(self, path: Path) -> bool:
-        """Whether a page is open. Only changes of the file's time count: the folder can be on
+    def _has_viewer(self, path: Path) -> bool:
+        """Whether a dashboard is open. Only changes of the file's time count: the folder can be on
         another machine with another clock."""
         try:
             touched_ns = os.stat(path).st_mtime_ns
-        except OSError:  # no page was ever open
+        except OSError:  # no dashboard was ever open
             return False
         now_s = time.monotonic()
         if touched_ns != self._touched_ns:
@@ -155,7 +160,7 @@ class Showing:
                 self._seen_s = now_s
         return now_s - self._seen_s < LOOKED_AT_S
 
-    def _told(self, *, ended: bool) -> ScriptJobs:
+    def _collect(self, *, ended: bool) -> ScriptJobs:
         node = self._ask(GetNode())
         assert isinstance(node, NodeStatus)
         jobs = []
@@ -170,13 +175,13 @@ class Showing:
 
     def _prints(self) -> Iterator[JobPrints]:
         """Yield the printed lines, the latest job first, so that it gets most of the space."""
-        letters_left = LETTERS_MAX
+        characters_left = LETTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):
             lines: list[WrittenLine] = []
             for line in reversed(latest):
                 text = line.text[:LINE_MAX]
-                letters_left -= len(text)
-                if letters_left < 0:
+                characters_left -= len(text)
+                if characters_left < 0:
                     break
                 lines.append(msgspec.structs.replace(line, text=text))
             yield JobPrints(job_id, tuple(reversed(lines)), count - len(lines))
@@ -192,13 +197,13 @@ def command_here() -> str:
     script = sys.argv[0] if sys.argv else ""
     command = ""
     if Path(script).name == "map-reduce" or (main is not None and main.parent == "map_reduce"):
-        command = _in_shell(["map-reduce", *sys.argv[1:]])
+        command = _shell_command(["map-reduce", *sys.argv[1:]])
     elif main is None and script.endswith(".py"):
-        command = _in_shell(["python", *sys.argv])
+        command = _shell_command(["python", *sys.argv])
     return command if len(command) <= COMMAND_MAX else ""
 
 
-def _in_shell(words: list[str]) -> str:
+def _shell_command(words: list[str]) -> str:
     """Return these words as a command, without secrets."""
     words = redact_arguments(words)
     if all(words) and PLAIN.issuperset("".join(words)):
@@ -224,7 +229,8 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def look(folder: Path) -> Iterator[ScriptJobs]:
-    """Yield the status of each script that has noticed an open dashboard. Call this again at least every other second.
+    """Yield the status of each script that has noticed an open dashboard. Call this again at least
+    every other second.
 
     Raises:
         OSError: the folder cannot be written to.
@@ -239,7 +245,7 @@ def look(folder: Path) -> Iterator[ScriptJobs]:
             if now_s - path.stat().st_mtime > SHOWN_S_MAX:
                 path.unlink(missing_ok=True)  # a live script writes it again
                 continue
-            told = msgpack_decoder(ScriptJobs).decode(path.read_bytes())
+            status = msgpack_decoder(ScriptJobs).decode(path.read_bytes())
         except (OSError, *NOT_DECODABLE):
             continue  # the script has just ended, or has another version
-        yield told
+        yield status

@@ -1,6 +1,7 @@
 """Opens the local stores of a node.
 
-They are in its data folder, or else in memory and in its temporary folder. Most nodes in scripts have no data folder, and do not import what only that needs.
+They are in its data folder, or else in memory and in its temporary folder. Most nodes in scripts
+have no data folder, and do not import what only that needs.
 """
 
 from __future__ import annotations

@@ -27,8 +27,8 @@ CERTS_VARIABLE = "MR_CERTS_FOLDER"
 
 def token_path(environ: Mapping[str, str] = os.environ) -> Path:
     """Return ``MAP_REDUCE_TOKEN_FILE``, else ``token`` in the state folder."""
-    named = environ.get(TOKEN_VARIABLE)
-    return Path(named) if named else state_folder(environ) / "token"
+    configured = environ.get(TOKEN_VARIABLE)
+    return Path(configured) if configured else state_folder(environ) / "token"
 
 
 def credentials(
@@ -53,16 +53,16 @@ def user_token(path: Path) -> Token:
     Raises:
         ConfigError: the token cannot be read or made, or other users could know it.
     """
-    token = _read(path)
+    token = _read_token(path)
     if token is None:
-        _make(path)
-        token = _read(path)
+        _create_token(path)
+        token = _read_token(path)
     if token is None:
         raise ConfigError(f"the token file {path} was deleted while it was being created")
     return token
 
 
-def _read(path: Path) -> Token | None:
+def _read_token(path: Path) -> Token | None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
@@ -93,7 +93,7 @@ def _read(path: Path) -> Token | None:
         ) from None
 
 
-def _make(path: Path) -> None:
+def _create_token(path: Path) -> None:
     """Make the file in one step, so that two processes that do so at the same time use one
     token."""
     try:

@@ -26,18 +26,20 @@ NICENESS = 5
 
 
 class Beginnings(NamedTuple):
-    """The parts that exist before a node's pool: its temporary folder, and the spawner of its workers."""
+    """The parts that exist before a node's pool: its temporary folder, and the spawner of its
+    workers."""
 
     scratch: Scratch
-    births: Births
+    spawner: Births
 
     def close(self) -> None:
-        self.births.close()
+        self.spawner.close()
         self.scratch.close()
 
 
 class Elsewhere(NamedTuple):
-    """Describes workers on another cluster: their number, and whether they see the same files as a client. Map outputs stay with them, and reduce tasks find them there."""
+    """Describes workers on another cluster: their number, and whether they see the same files as a
+    client. Map outputs stay with them, and reduce tasks find them there."""
 
     slots: int
     sees: Callable[[Sequence[FileStamp]], bool]
@@ -60,7 +62,7 @@ def prepare(
     cluster: ClusterConfig,
     config: NodeConfig,
     alone: bool = False,
-    begun: Beginning | None = None,
+    prestarted: Beginning | None = None,
 ) -> Beginnings:
     """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
 
@@ -73,26 +75,28 @@ def prepare(
     """
     scratch = Scratch()
     try:
-        of_script = alone and not config.worker_user  # others do not get the script's environment
-        births = Births(_launch(node, cluster, config, scratch, alone), of_script=of_script)
+        in_script = alone and not config.worker_user  # others do not get the script's environment
+        spawner = Births(
+            _launch_settings(node, cluster, config, scratch, alone), in_script=in_script
+        )
     except BaseException:
         scratch.close()
         raise
-    births.prepare(begun)
-    return Beginnings(scratch, births)
+    spawner.prepare(prestarted)
+    return Beginnings(scratch, spawner)
 
 
-def workplace(beginnings: Beginnings, config: NodeConfig) -> Workplace:
+def workplace(starting: Beginnings, config: NodeConfig) -> Workplace:
     """Open the pool, which later closes the spawner."""
     from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
 
     pool = ProcessWorkerPool(
-        config.slots, beginnings.births, tasks_per_worker_max=config.tasks_per_worker_max
+        config.slots, starting.spawner, tasks_per_worker_max=config.tasks_per_worker_max
     )
-    return Workplace(beginnings.scratch, pool)
+    return Workplace(starting.scratch, pool)
 
 
-def _launch(
+def _launch_settings(
     node: str, cluster: ClusterConfig, config: NodeConfig, scratch: Scratch, alone: bool
 ) -> Launch:
     workers = scratch.path

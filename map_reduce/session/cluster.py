@@ -63,7 +63,8 @@ it is not older than ``CAPACITY_HOLDS_S``."""
 
 
 class Access:
-    """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe to use from many threads.
+    """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe
+    to use from many threads.
 
     Args:
         entries: addresses to start lookups from.
@@ -103,7 +104,7 @@ class Access:
         if node is not None:
             self.blocks, self.records = node.blocks, node.records
         else:
-            self.blocks = RingBlocks(peers, self._line_of, replicas=cluster.replicas)
+            self.blocks = RingBlocks(peers, self._locate_cached, replicas=cluster.replicas)
             self.records = self._client_records()
             self._closers.callback(self.records.close)
         self._closers.callback(self.blocks.close)
@@ -118,8 +119,8 @@ class Access:
     @property
     def is_private(self) -> bool:
         """Whether jobs run only on this machine, in processes of this user."""
-        hired = self._elsewhere or (self._node is not None and self._node.config.worker_user)
-        return self._node is not None and not hired
+        is_foreign = self._elsewhere or (self._node is not None and self._node.config.worker_user)
+        return self._node is not None and not is_foreign
 
     def _client_records(self) -> Records:
         import secrets  # late: it loads OpenSSL, which an embedded node does not need
@@ -167,14 +168,15 @@ class Access:
         all nodes are known, as after :meth:`members`, this takes one request.
         """
 
-        def far(entry: Address) -> tuple[bool, int]:
+        def rank(entry: Address) -> tuple[bool, int]:
             return self.peers.is_silent(entry), distance(target, entry.identifier)
 
-        likeliest = sorted(self._entries, key=far)
+        likeliest = sorted(self._entries, key=rank)
         return perform(lookup(target, likeliest), self.peers.ask)
 
-    def _line_of(self, place: Identifier) -> tuple[Member, ...]:
-        """Return the same as :meth:`locate`, often without a request. The list can be slightly stale: the ring moves a block to its right nodes later."""
+    def _locate_cached(self, place: Identifier) -> tuple[Member, ...]:
+        """Return the same as :meth:`locate`, often without a request. The list can be slightly
+        stale: the ring moves a block to its right nodes later."""
         members = self.last_members
         if len(members) > LISTED_MAX or time.monotonic() > self._walked_s + CAPACITY_HOLDS_S:
             return self.locate(place)
@@ -208,13 +210,13 @@ class Access:
     def hold_s_max(self, waited_s: float) -> float:
         """How long a node can hold its answer to a client that has waited for a job for so long,
         and should then call :meth:`follow_members`. A new ring grows within seconds."""
-        return max(FOLLOW_S_MIN, waited_s) if self._knows_few() else math.inf
+        return max(FOLLOW_S_MIN, waited_s) if self._knows_few_members() else math.inf
 
     def follow_members(self) -> None:
         """Renew the list of members if it is old. Otherwise the nodes that a waiting client knows
         could all go, while others have its job."""
         age_s = time.monotonic() - self._walked_s
-        is_old = age_s > (FOLLOW_S_MIN if self._knows_few() else FOLLOW_S_MAX)
+        is_old = age_s > (FOLLOW_S_MIN if self._knows_few_members() else FOLLOW_S_MAX)
         if self._node is None and is_old and self._walking.acquire(blocking=False):
             try:
                 with suppress(Unreachable):  # the next answer shows whether this matters
@@ -222,7 +224,7 @@ class Access:
             finally:
                 self._walking.release()
 
-    def _knows_few(self) -> bool:
+    def _knows_few_members(self) -> bool:
         return len(self.last_members) < FEW
 
     def capacity(self) -> tuple[int, dict[Member, float]]:
@@ -231,7 +233,7 @@ class Access:
         if time.monotonic() < self._capacity_holds_until_s:
             return self._capacity
         slots = 0
-        held: dict[Member, float] = {}
+        stored_bytes: dict[Member, float] = {}
         for member in self.patiently(self.members):
             try:
                 node = self.peers.request(member.address, GetNode(), NodeStatus)
@@ -239,31 +241,35 @@ class Access:
                 log.info("node %s did not report its slots: %s", member, error)
                 continue
             slots += node.slots
-            held[member] = node.block_bytes
-        copies = max(1, min(self.cluster.replicas, len(held)))
-        self._capacity = max(1, slots), {member: size / copies for member, size in held.items()}
+            stored_bytes[member] = node.block_bytes
+        copies = max(1, min(self.cluster.replicas, len(stored_bytes)))
+        self._capacity = (
+            max(1, slots),
+            {member: size / copies for member, size in stored_bytes.items()},
+        )
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_HOLDS_S
         return self._capacity
 
-    def read_later(self, posted: Posted, again: Callable[[], object]) -> None:
-        """Note a request whose answer nobody waits for. If it turns out not to be Done, ``again``
+    def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
+        """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``
         repeats the request."""
         self.settle()
         with self._lock:
-            self._unread.append((posted, again))
+            self._unread.append((posted, retry))
 
     def settle(self) -> None:
-        """Return when the nodes have executed all posted requests. Call this before asking for jobs."""
+        """Return when the nodes have executed all posted requests. Call this before asking for
+        jobs."""
         with self._lock:
             unread, self._unread = self._unread, []
-        for posted, again in unread:
+        for posted, retry in unread:
             with suppress(ClusterError):
                 try:
                     done = isinstance(self.peers.read(posted), Done)
                 except ClusterError:
                     done = False
                 if not done:
-                    again()
+                    retry()
 
     @property
     def is_embedded(self) -> bool:
@@ -286,10 +292,10 @@ class Access:
         """Listen for changes of a job, or a check: from the node in this process, or else from the
         nodes that are asked."""
         if self._node is None:
-            yield Hearing(threading.Event(), told=False)
+            yield Hearing(threading.Event(), is_notified=False)
         else:
             with self._node.changes.hearing(name) as event:
-                yield Hearing(event, told=True)
+                yield Hearing(event, is_notified=True)
 
     @property
     def is_open(self) -> bool:
@@ -315,7 +321,8 @@ class Access:
         self._closers.callback(closer)
 
     def close(self) -> None:
-        """Close the session. A second call does nothing, and neither does a call in a fork of the process that opened it."""
+        """Close the session. A second call does nothing, and neither does a call in a fork of the
+        process that opened it."""
         if os.getpid() == self._owner_pid:
             self._closed = True
             self._closers.close()
@@ -339,7 +346,7 @@ def flags_for(address: str | None, certs: str | Path | None) -> str:
 
 
 def connect_found(
-    found: Found,
+    location: Found,
     address: str | None,
     certs: str | Path | None,
     *,
@@ -360,19 +367,19 @@ def connect_found(
     from map_reduce.server.tokens import CERTS_VARIABLE, credentials
     from map_reduce.transport.pyro import PyroTransport
 
-    proof = credentials(certs or found.certs_folder, found.token_file)
-    transport = PyroTransport(proof, packing=packing)
+    own_credentials = credentials(certs or location.certs_folder, location.token_file)
+    transport = PyroTransport(own_credentials, packing=packing)
     try:
-        access = connect(found.addresses, transport, silent_s_max)
+        session = connect(location.addresses, transport, silent_s_max)
     except BaseException as error:  # Ctrl-C, too, must not leave connections and threads behind
         transport.close()
-        folder = None if certs or found.certs_folder else certs_in_use()
+        folder = None if certs or location.certs_folder else certs_in_use()
         if folder is None or not isinstance(error, NoNodeError) or CERTS_VARIABLE not in str(error):
             raise
         # It is probably another node of the cluster in use.
-        return connect_found(found, address, folder, packing=packing, silent_s_max=silent_s_max)
-    access.flags = flags_for(address, certs)
-    return access
+        return connect_found(location, address, folder, packing=packing, silent_s_max=silent_s_max)
+    session.flags = flags_for(address, certs)
+    return session
 
 
 def connect(
@@ -390,7 +397,7 @@ def connect(
     timeout_s = defaults.request_timeout_s
     peers = Peers(transport, timeout_s=timeout_s, deadlines=AnswerTimes(timeout_s))
     try:
-        address, about = first_answer(peers, addresses, silent_s_max=silent_s_max)
+        address, reply = first_answer(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
         raise NoNodeError(
             f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
@@ -398,15 +405,15 @@ def connect(
         ) from None
     return Access(
         peers=peers,
-        entries=[_known_as(peers, address)],
-        cluster=_settings_of(about),
-        cluster_id=about.cluster_id,
+        entries=[_canonical_address(peers, address)],
+        cluster=_parse_settings(reply),
+        cluster_id=reply.cluster_id,
         closers=[transport.close],
-        python=about.python,
+        python=reply.python,
     )
 
 
-def _known_as(peers: Peers, address: Address) -> Address:
+def _canonical_address(peers: Peers, address: Address) -> Address:
     """Return the address by which the ring knows a node; a client may have used another name. If
     the node does not answer in time, return the given one."""
     if is_ip_address(address.host):
@@ -417,8 +424,8 @@ def _known_as(peers: Peers, address: Address) -> Address:
         return address
 
 
-def _settings_of(about: Cluster) -> ClusterConfig:
+def _parse_settings(reply: Cluster) -> ClusterConfig:
     """Return the cluster's settings, without those that this version does not know."""
     known = {field.name for field in fields(ClusterConfig)}
-    settings: dict[str, Any] = {n: v for n, v in about.settings.items() if n in known}
+    settings: dict[str, Any] = {n: v for n, v in reply.settings.items() if n in known}
     return ClusterConfig(**settings)

@@ -57,7 +57,7 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
                 for node in running:
                     if node not in now_running:
                         code = node.process.returncode
-                        print(f"node {node.address} has ended ({_ending(code)})", flush=True)
+                        print(f"node {node.address} has ended ({_describe_exit(code)})", flush=True)
                 running = now_running
         finally:
             remove_cluster_file(path, content.cluster_id)
@@ -78,7 +78,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
     command += ["--port", str(first_port)]
     if slots is not None:
         command += ["--slots", str(slots)]
-    with open(log_path, "wb", opener=_private) as log:
+    with open(log_path, "wb", opener=_open_private) as log:
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -113,15 +113,15 @@ def refuse_second_cluster(path: Path) -> None:
     token_file = Path(content.token_file) if content.token_file else None
     transport = PyroTransport(credentials(token_file=token_file))
     try:
-        access = connect(addresses, transport)
+        session = connect(addresses, transport)
     except NoNodeError:
         return  # that cluster has ended
     finally:
         transport.close()
     raise ConfigError(
-        f"a ring of {len(addresses)} that {path} names runs already (cluster {access.cluster_id}); "
-        "end it with map-reduce stop, or name another file by the environment variable "
-        f"{FILE_VARIABLE}"
+        f"a ring of {len(addresses)} that {path} names runs already "
+        f"(cluster {session.cluster_id}); end it with map-reduce stop, or name another file by "
+        f"the environment variable {FILE_VARIABLE}"
     )
 
 
@@ -137,11 +137,11 @@ def _await_cluster_file(path: Path, process: subprocess.Popen[bytes], log_path: 
         time.sleep(WATCH_INTERVAL_S / 4)
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _ending(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is not None and code < 0:
         return f"killed by {signal.Signals(-code).name}"
     return f"exit status {code}"

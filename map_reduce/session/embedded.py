@@ -4,8 +4,8 @@ The client calls the node's handler directly, in its own thread. So no deadline 
 another thread of the script holds the interpreter's lock, and no other thread of the node needs
 that lock before there is an answer.
 
-Workers are forked from a template process, which takes as long to start as this process takes to
-import the modules of a node. So the template process starts first, before the settings are read,
+Workers are forked from a fork server, which takes as long to start as this process takes to
+import the modules of a node. So the fork server starts first, before the settings are read,
 and the imports run meanwhile. For this reason the module imports little.
 """
 
@@ -30,7 +30,8 @@ DECIDE_THE_START = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
 
 
 def begin() -> Beginning | None:
-    """Start the interpreter of the fork server for :func:`embed`; None if :func:`embed` has to do that itself."""
+    """Start the interpreter of the fork server for :func:`embed`; None if :func:`embed` has to do
+    that itself."""
     if not HAS_TEMPLATES or any(os.environ.get(name) for name in DECIDE_THE_START):
         return None
     try:
@@ -39,7 +40,9 @@ def begin() -> Beginning | None:
         return None
 
 
-def embed(cluster: ClusterConfig, config: NodeConfig, begun: Beginning | None = None) -> Access:
+def embed(
+    cluster: ClusterConfig, config: NodeConfig, prestarted: Beginning | None = None
+) -> Access:
     """Start a node in this process, and return the session of its client.
 
     Raises:
@@ -50,11 +53,11 @@ def embed(cluster: ClusterConfig, config: NodeConfig, begun: Beginning | None = 
     from map_reduce.server.worker_pool import prepare, workplace
 
     config = replace(config, host=HOST, port=PORT)
-    beginnings = prepare(f"{HOST}:{PORT}", cluster, config, alone=True, begun=begun)
+    starting = prepare(f"{HOST}:{PORT}", cluster, config, alone=True, prestarted=prestarted)
     try:
-        return _access(cluster, config, lambda: workplace(beginnings, config))
+        return _open_session(cluster, config, lambda: workplace(starting, config))
     except BaseException:
-        beginnings.close()
+        starting.close()
         raise
 
 
@@ -63,16 +66,18 @@ def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -
     from dataclasses import replace
 
     config = replace(config, host=HOST, port=PORT)
-    return _access(cluster, config, lambda: workers)
+    return _open_session(cluster, config, lambda: workers)
 
 
-def _access(cluster: ClusterConfig, config: NodeConfig, hire: Callable[[], Workplace]) -> Access:
+def _open_session(
+    cluster: ClusterConfig, config: NodeConfig, start_workers: Callable[[], Workplace]
+) -> Access:
     from map_reduce.server.node import Node
     from map_reduce.server.standalone import LoneTransport
     from map_reduce.session.cluster import Access  # late: for a quick start
     from map_reduce.transport.peers import Peers
 
-    workers = hire()
+    workers = start_workers()
     try:
         transport = LoneTransport()
         node = Node(transport, cluster=cluster, config=config, workers=workers, alone=True)

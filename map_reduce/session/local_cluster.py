@@ -61,7 +61,7 @@ class LocalCluster:
             ]
             for launch in rest:
                 self.nodes.append(launch.await_up())
-            self.cluster_id = self._await_whole()
+            self.cluster_id = self._await_stable_ring()
         except BaseException:
             self.close()
             raise
@@ -81,21 +81,21 @@ class LocalCluster:
         self._processes.append(launch.process)
         return launch
 
-    def _await_whole(self) -> str:
+    def _await_stable_ring(self) -> str:
         """Wait until each node knows its neighbours; return the cluster's id."""
 
         transport = PyroTransport(credentials())
         try:
-            access = connect([self.nodes[0].address], transport)
+            session = connect([self.nodes[0].address], transport)
         except BaseException:
             transport.close()
             raise
         deadline_s = time.monotonic() + START_S_MAX
         try:
             while True:
-                ring = perform(census([self.nodes[0].address]), access.peers.ask).ring()
-                if len(ring) == len(self.nodes) and is_ideal(ring, access.cluster.successors):
-                    return access.cluster_id
+                ring = perform(census([self.nodes[0].address]), session.peers.ask).ring()
+                if len(ring) == len(self.nodes) and is_ideal(ring, session.cluster.successors):
+                    return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
                         f"of {len(self.nodes)} nodes, {len(ring)} formed a ring within "
@@ -103,7 +103,7 @@ class LocalCluster:
                     )
                 time.sleep(WHOLE_POLL_S)
         finally:
-            access.close()
+            session.close()
 
     def cluster_file(self) -> ClusterFile:
         addresses = tuple(str(node.address) for node in self.nodes)

@@ -8,26 +8,27 @@ import time
 
 
 class Hearing:
-    """Lets a thread wait for a change: it calls :meth:`listen`, asks the node, and calls :meth:`pause`.
+    """Lets a thread wait for a change: it calls :meth:`listen`, asks the node, and calls
+    :meth:`pause`.
 
     If nothing in this process reports changes, the node that is asked holds its answer until there
     is news, as long as allowed and if it has room for that.
 
     Args:
         event: set at each change.
-        told: whether anything in this process sets the event.
+        is_notified: whether anything in this process sets the event.
     """
 
-    def __init__(self, event: threading.Event, *, told: bool) -> None:
+    def __init__(self, event: threading.Event, *, is_notified: bool) -> None:
         self._event = event
-        self._told = told
+        self._is_notified = is_notified
         self._held_by_s = math.inf  # a later answer was held for the whole time
 
     def listen(self, hold_s_max: float) -> float:
         """Let any change from now on end the next pause. Call this before asking. Returns how long
         the node can hold its answer."""
         self._event.clear()
-        hold_s = 0.0 if self._told else max(0.0, hold_s_max)
+        hold_s = 0.0 if self._is_notified else max(0.0, hold_s_max)
         self._held_by_s = time.monotonic() + hold_s if hold_s else math.inf
         return hold_s
 
@@ -41,4 +42,4 @@ class Hearing:
         """Wait until it makes sense to ask again: ``pause_s`` if nothing reports changes, otherwise
         until the next change or for ``pause_s_max``."""
         if not self.was_held:
-            self._event.wait(pause_s_max if self._told else pause_s)
+            self._event.wait(pause_s_max if self._is_notified else pause_s)

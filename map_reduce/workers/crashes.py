@@ -25,7 +25,7 @@ class AttemptPosition(NamedTuple):
     current: str = ""  # as it last reported
     records: int = 0
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         if self.noted is not None:
             return f"at {self.noted.where}"
         if self.current:
@@ -41,20 +41,20 @@ class AttemptPosition(NamedTuple):
         return Suspect(noted.phase, noted.position, bad, cause, sure)
 
 
-def timed_out(order: StartAttempt, node: str, place: AttemptPosition, now_s: float) -> Failed:
+def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: float) -> Failed:
     """Describe an attempt that exceeded its time limit and was killed.
 
     A record that took half of the time is surely the cause. Otherwise the last record may just have
     been the last.
     """
     what = f"still running after {order.timeout_s:g} s, so it was stopped"
-    noted = place.noted
+    noted = position.noted
     slow_record = noted is not None and now_s - noted.begun_s >= order.timeout_s / 2
-    suspect = place.suspect(what, TaskTimeoutError.__name__, sure=True) if slow_record else None
+    suspect = position.suspect(what, TaskTimeoutError.__name__, sure=True) if slow_record else None
     return _failed(
         TaskTimeoutError,
         what,
-        place.in_words(),
+        position.describe(),
         on(node, order.attempt),
         "if this work needs more time, raise the limit for the job, as in Options(timeout_s=600), "
         "or for all jobs with MAX_TASK_TIMEOUT (environment variable MR_MAX_TASK_TIMEOUT, in "
@@ -64,16 +64,18 @@ def timed_out(order: StartAttempt, node: str, place: AttemptPosition, now_s: flo
     )
 
 
-def died(order: StartAttempt, node: str, how: str, killed: bool, place: AttemptPosition) -> Failed:
+def died(
+    order: StartAttempt, node: str, how: str, killed: bool, position: AttemptPosition
+) -> Failed:
     """Describe an attempt whose process has ended; ``how`` says what is known about that.
 
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
     what = f"the worker process ended: {how}"
-    where = (place.in_words(), on(node, order.attempt))
+    where = (position.describe(), on(node, order.attempt))
     if "SIGILL" in how:  # the node's processor lacks an instruction
         return _failed(WorkerDiedError, what, *where, retry=True, is_local=True)
-    suspect = place.suspect(what, WorkerDiedError.__name__, sure=not killed)
+    suspect = position.suspect(what, WorkerDiedError.__name__, sure=not killed)
     is_local = suspect is not None and order.skipping is not None  # before it is left out
     return _failed(WorkerDiedError, what, *where, retry=True, suspect=suspect, is_local=is_local)
 
@@ -102,10 +104,10 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
     if isinstance(error, RecursionError):
         what = f"RecursionError: {error}: a key, a value or a result is nested too deep"
         return _failed(UserCodeError, what, where)
-    told = "".join(traceback.format_exception(type(error), error, error.__traceback__))
+    trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:
         return _failed(JobError, said(error), where, retry=True, is_local=True)
-    return _failed(JobError, "an error in map-reduce itself", where, told, retry=True)
+    return _failed(JobError, "an error in map-reduce itself", where, trace, retry=True)
 
 
 def _failed(

@@ -8,7 +8,7 @@ EXIT_CONNECTION_CLOSED = 113
 """A worker process exits so if user code has closed its connection."""
 
 EXIT_NOT_ALONE = 114
-"""A template exits so if it has other threads."""
+"""A fork server exits so if it has other threads."""
 
 EXIT_NOT_BORN = 115
 """A worker exits so if it could not start. The reason is in its error file."""

@@ -1,20 +1,22 @@
 """Defines the messages between a pool and its fork server.
 
-``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries (SOCK_SEQPACKET). First the template gets its options, separated by NULs: the lines of ``Launch.arguments`` and, if there are modules to preload, environment variables in JSON, and these modules. Every later message is a letter, and for
-some a number in digits.
+``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries
+(SOCK_SEQPACKET). First the fork server gets its options, separated by NULs: the lines of
+``Launch.arguments`` and, if there are modules to preload, environment variables in JSON, and these
+modules. Every later message is a letter, and for some a number in digits.
 """
 
 from __future__ import annotations
 
 FORK = b"F"
-"""To the template, with four descriptors: a handle, and the worker's connection, lifeline and error
-file."""
+"""To the fork server, with four descriptors: a handle, and the worker's connection, lifeline and
+error file."""
 
 SERVING = b"S"
-"""From the template: it has imported everything and has its options."""
+"""From the fork server: it has imported everything and has its options."""
 
 KILL = b"K"
-"""To the template, on a handle."""
+"""To the fork server, on a handle."""
 
 GREEDY = b"G"
 """On a handle: the worker is being ended, since memory was running out. With the MiB that it used,

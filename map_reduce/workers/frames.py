@@ -190,7 +190,7 @@ def daemon_side() -> FrameReader[FromWorker]:
 
 
 def _decoder(messages: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgpack_decoder(messages, _from_bytes)
+    return msgpack_decoder(messages, _decode_hook)
 
 
 @functools.lru_cache(maxsize=8)
@@ -198,7 +198,7 @@ def _path(path: bytes) -> Path:
     return Path(path.decode("utf-8", "surrogateescape"))
 
 
-def _from_bytes(kind: type, data: Any) -> Any:
+def _decode_hook(kind: type, data: Any) -> Any:
     """Decode a path. Paths are sent as bytes, since they need not be valid text."""
     if kind is Path and type(data) is bytes:
         return _path(data)

@@ -1,4 +1,4 @@
-"""Starts Python interpreters for worker processes and their templates.
+"""Starts Python interpreters for worker processes and their fork servers.
 
 A new interpreter inherits from its node only what it is given. So it copies no lock that some
 thread happened to hold, and keeps no file of the node open.
@@ -76,12 +76,12 @@ def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[
 
 
 def environment_for(
-    hash_seed: int = 0, wanted: frozenset[str] = frozenset(), of_user: Mapping[str, str] = {}
+    hash_seed: int = 0, wanted: frozenset[str] = frozenset(), user_variables: Mapping[str, str] = {}
 ) -> dict[str, str]:
     """The environment of an interpreter that starts now."""
     return {
         **without_secrets(os.environ, wanted),
-        **of_user,
+        **user_variables,
         "PYTHONHASHSEED": str(hash_seed),
         _PATH_VARIABLE: "\n".join(import_path()),
     }
@@ -89,14 +89,14 @@ def environment_for(
 
 def start_interpreter(
     module: str,
-    given: tuple[int, ...],
+    descriptors: tuple[int, ...],
     output: Any,
     environment: Mapping[str, str],
     arguments: tuple[str, ...] = (),
     as_user: Mapping[str, Any] = {},
 ) -> Popen[bytes]:
     """Run ``main()`` of a module of ``child/`` in its own session, with the descriptors
-    ``given``. Its output and errors go to a file.
+    ``descriptors``. Its output and errors go to a file.
 
     Raises:
         OSError: the interpreter cannot be started.
@@ -104,21 +104,27 @@ def start_interpreter(
     import subprocess  # late: a client of a cluster starts no interpreter
 
     return subprocess.Popen(
-        [sys.executable, "-c", _BOOT.replace("{module}", module), *map(str, given), *arguments],
+        [
+            sys.executable,
+            "-c",
+            _BOOT.replace("{module}", module),
+            *map(str, descriptors),
+            *arguments,
+        ],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
-        pass_fds=given,
+        pass_fds=descriptors,
         env=environment,
         start_new_session=True,
         **as_user,
     )
 
 
-def _unnamed_file() -> int:
+def _open_unnamed_file() -> int:
     """Open a file without a name, in memory if this interpreter can: conda's cannot."""
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("map-reduce-template")
+        return os.memfd_create("map-reduce-fork-server")
     import tempfile  # late: most interpreters need none
 
     with tempfile.TemporaryFile(buffering=0) as file:
@@ -126,7 +132,8 @@ def _unnamed_file() -> int:
 
 
 class Beginning:
-    """The interpreter of a fork server. It imports what workers need, and then waits for its options.
+    """The interpreter of a fork server. It imports what workers need, and then waits for its
+    options.
 
     Its options can be chosen later, but its environment and user cannot.
 
@@ -145,17 +152,17 @@ class Beginning:
         as_user: Mapping[str, Any] = {},
     ) -> None:
         self.origin = origin
-        self.said = b""  # its last message that was read
+        self.last_message = b""  # its last message that was read
         self._started_with = environment, as_user
-        with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
-            self.errors = _unnamed_file()
+        with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
+            self.errors = _open_unnamed_file()
             undo.callback(os.close, self.errors)
             self.requests, theirs = message_pair()
             undo.callback(self.requests.close)
-            given.callback(theirs.close)
+            child_ends.callback(theirs.close)
             self.requests.setblocking(False)
             lifeline, ours = os.pipe()
-            given.callback(os.close, lifeline)
+            child_ends.callback(os.close, lifeline)
             undo.callback(os.close, ours)
             ends = theirs.fileno(), lifeline
             self.process = start_interpreter(
@@ -163,7 +170,7 @@ class Beginning:
             )
             self._undo = undo.pop_all()
 
-    def is_like(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:
+    def matches(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:
         """Whether an interpreter started now would be the same."""
         return self._started_with == (environment, as_user) and self.origin == inherited()
 
@@ -180,8 +187,8 @@ class Beginning:
         # Popen.wait with a time limit would poll, with ever longer pauses. The kernel closes a
         # process's files when almost nothing else is left to do.
         with contextlib.suppress(TimeoutError):
-            for said in until_hangup(self.requests, END_WAIT_S):
-                self.said = said
+            for message in until_hangup(self.requests, END_WAIT_S):
+                self.last_message = message
             self.process.wait()
         return self.process.poll() is not None
 

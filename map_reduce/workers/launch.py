@@ -32,8 +32,8 @@ class Launch(NamedTuple):
         """The environment of an interpreter that starts now."""
         from map_reduce.workers.interpreter import environment_for  # late: only nodes need it
 
-        of_user = {} if self.user is None else self.user.environment
-        return environment_for(self.hash_seed, self.variables, of_user)
+        user_variables = {} if self.user is None else self.user.environment
+        return environment_for(self.hash_seed, self.variables, user_variables)
 
     def as_user(self) -> Mapping[str, Any]:
         """The arguments of ``Popen`` that set the user."""

@@ -32,9 +32,9 @@ CLOSE_SHARE = 0.5
 CLOSE_LOOK_S = 0.005
 
 
-def lower_of(one_mb: int, other_mb: int) -> int:
+def lower_of(first_mb: int, other_mb: int) -> int:
     """The lower of two limits; 0 means no limit."""
-    return min(filter(None, (one_mb, other_mb)), default=0)
+    return min(filter(None, (first_mb, other_mb)), default=0)
 
 
 class MemoryBound:
@@ -51,7 +51,7 @@ class MemoryBound:
         if self._bytes_max:
             self._before = resource.getrlimit(resource.RLIMIT_DATA)
             self._set(2 * self._bytes_max)
-            self.look()
+            self.check()
         return self
 
     def __exit__(
@@ -69,7 +69,7 @@ class MemoryBound:
         """How long to wait until the next check."""
         return min(usual_s, CLOSE_LOOK_S) if self._is_close else usual_s
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Adjust the kernel's limit. Can be called from any thread."""
         if not self._bytes_max:
             return

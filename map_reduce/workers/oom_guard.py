@@ -1,9 +1,9 @@
 """Kills the largest worker process before the memory of its container runs out.
 
-When a control group reaches its memory limit, the kernel ends one of its processes. In Kubernetes it ends all of
-them, and so the node too (``memory.oom.group``). The kernel gives no warning in time, so the
-template, which runs no user code and has no other threads, watches how much memory is left. (For
-workers with interpreters of their own, a thread of the node does.)
+When a control group reaches its memory limit, the kernel ends one of its processes. In Kubernetes
+it ends all of them, and so the node too (``memory.oom.group``). The kernel gives no warning in
+time, so the fork server, which runs no user code and has no other threads, watches how much memory
+is left. (For workers with interpreters of their own, a thread of the node does.)
 
 On a busy machine a check can come so late that the memory is used up before it. So while memory is
 short, all workers run on one processor, and that is the guard's own: as long as the guard has to
@@ -42,17 +42,18 @@ from map_reduce.util.machine import (
 
 ALL_FILL_BYTES_PER_S, FEW_FILL_BYTES_PER_S = 16 << 30, 4 << 30
 """Twice as much as workers can fill in a second, on all processors of a large machine and on one or
-two. A warden that checked more often than needed would use up its share of a busy processor, and
+two. A guard that checked more often than needed would use up its share of a busy processor, and
 then have to wait."""
 
 LITTLE_SHARE, LITTLE_BYTES_MAX = 8, 128 << 20
-"""Memory is low if less than one part in ``LOW_SHARE`` of the limit is left, but at most ``LOW_BYTES_MAX``. While memory is short, each running worker needs this much room."""
+"""Memory is low if less than one part in ``LOW_SHARE`` of the limit is left, but at most
+``LOW_BYTES_MAX``. While memory is short, each running worker needs this much room."""
 
 HARDLY_SHARE = 2
 """Memory is critical if the low amount, divided by this, is left."""
 
 REACTION_S = 0.01
-"""It takes this long until a look has an effect."""
+"""It takes this long until a check has an effect."""
 
 SHORT_S = 1.0
 """Memory counts as short for so long at least."""
@@ -78,13 +79,13 @@ class Guarded(Protocol):
 
     @property
     def pid(self) -> int:
-        """The process number; 0 if it has none now."""
+        """The process id; 0 if it has none now."""
 
     @property
-    def greedy(self) -> tuple[int, ...]:
+    def oom_kill(self) -> tuple[int, ...]:
         """If it was ended because memory was running out: the MiB that it used, and the limit."""
 
-    def end_for_memory(self, used_mb: int, limit_mb: int) -> None:
+    def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
         """Kill it, and note these two."""
 
     def signal(self, number: int) -> None:
@@ -98,26 +99,27 @@ class OneProcessor:
         self._usual: set[int] = set()
         self._before: dict[int, set[int]] = {}  # by thread
 
-    def share(self, workers: Collection[int], processes: Collection[int]) -> None:
-        """Pin this thread to one processor, and these workers with all that they have started or will start."""
+    def pin(self, workers: Collection[int], processes: Collection[int]) -> None:
+        """Pin this thread to one processor, and these workers with all that they have started or
+        will start."""
         self._usual = os.sched_getaffinity(0)
-        one = {sorted(self._usual)[os.getpid() % len(self._usual)]}
-        os.sched_setaffinity(0, one)
-        for thread in _threads_of(workers, processes):
+        shared = {sorted(self._usual)[os.getpid() % len(self._usual)]}
+        os.sched_setaffinity(0, shared)
+        for thread in _list_threads(workers, processes):
             with contextlib.suppress(OSError):  # it has just ended
                 self._before[thread] = os.sched_getaffinity(thread)
-                os.sched_setaffinity(thread, one)
+                os.sched_setaffinity(thread, shared)
 
-    def leave(self, workers: Collection[int], processes: Collection[int]) -> None:
+    def unpin(self, workers: Collection[int], processes: Collection[int]) -> None:
         """Let all of them use the same processors as before."""
         os.sched_setaffinity(0, self._usual)
-        for thread in _threads_of(workers, processes):
+        for thread in _list_threads(workers, processes):
             with contextlib.suppress(OSError):
                 os.sched_setaffinity(thread, self._before.get(thread, self._usual))
         self._before.clear()
 
 
-def _threads_of(workers: Collection[int], processes: Collection[int]) -> Iterator[int]:
+def _list_threads(workers: Collection[int], processes: Collection[int]) -> Iterator[int]:
     for pid in {*workers, *processes}:
         with contextlib.suppress(OSError):
             if os.getpgid(pid) in workers:
@@ -130,7 +132,8 @@ class Warden:
     Args:
         room: measures the free memory.
         now_s: monotonic seconds.
-        greediest: finds the process to end among some workers and all processes, and what it uses.
+        find_largest: finds the process to end among some workers and all processes, and what it
+            uses.
         processor: the one that workers share while memory is short.
     """
 
@@ -138,52 +141,52 @@ class Warden:
         self,
         room: MemoryRoom,
         now_s: Callable[[], float] = time.monotonic,
-        greediest: Callable[[Collection[int], Collection[int]], Greediest] | None = None,
+        find_largest: Callable[[Collection[int], Collection[int]], Greediest] | None = None,
         processor: OneProcessor | None = None,
     ) -> None:
         self._room = room
         self._now_s = now_s
-        self._greediest = greediest or greediest_of
-        self._looked_s = self._late_s = 0.0
-        self._left_bytes = 0  # at the last look
+        self._find_largest = find_largest or greediest_of
+        self._checked_s = self._late_s = 0.0
+        self._left_bytes = 0  # at the last check
         self._stopped: set[int] = set()
         self._stopped_until_s = self._short_until_s = 0.0
         self.is_short = False
         self.wait_s: float | None = 0.0 if room.look() else None
-        """How long to wait until the next look; None: there is no limit to watch."""
+        """How long to wait until the next check; None: there is no limit to watch."""
         self._processor = processor or OneProcessor()
 
-    def look(self, living: Collection[Guarded]) -> None:
+    def check(self, workers: Collection[Guarded]) -> None:
         """Check how much memory is left, and act as the table in the module's docstring says."""
-        by_pid = {worker.pid: worker for worker in living if worker.pid and not worker.greedy}
+        by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
         if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
             self._left_bytes = 0
             return
         left, now_s = room.left_bytes, self._now_s()
-        passed_s = now_s - self._looked_s
-        late_s = passed_s - self.wait_s if self._left_bytes else 0.0  # else this is the first look
+        passed_s = now_s - self._checked_s
+        late_s = passed_s - self.wait_s if self._left_bytes else 0.0  # else this is the first check
         self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / FORGET_S))
         filled_per_s = (self._left_bytes - left) / max(passed_s, LOOK_S_MIN)
         next_bytes = filled_per_s * (max(0.0, late_s) + REACTION_S)
-        self._looked_s, self._left_bytes = now_s, left
-        little = min(LITTLE_BYTES_MAX, room.limit_bytes // LITTLE_SHARE)
-        if left < max(little, FEW_FILL_BYTES_PER_S * (self._late_s + REACTION_S)):
+        self._checked_s, self._left_bytes = now_s, left
+        low_bytes = min(LITTLE_BYTES_MAX, room.limit_bytes // LITTLE_SHARE)
+        if left < max(low_bytes, FEW_FILL_BYTES_PER_S * (self._late_s + REACTION_S)):
             self._short_until_s = now_s + SHORT_S
         if self.is_short != (now_s < self._short_until_s):
             self.is_short = not self.is_short
-            change = self._processor.share if self.is_short else self._processor.leave
+            change = self._processor.pin if self.is_short else self._processor.unpin
             change(by_pid, self._room.processes())
         per_s = FEW_FILL_BYTES_PER_S if self.is_short else ALL_FILL_BYTES_PER_S
         self.wait_s = min(LOOK_S_MAX, max(LOOK_S_MIN, left / per_s))
-        is_awaited = any(worker.greedy for worker in living)  # its memory will soon be free
+        is_awaited = any(worker.oom_kill for worker in workers)  # its memory will soon be free
         if is_awaited and now_s < self._stopped_until_s:
             self._stop(by_pid)
             return
-        if left < max(little // HARDLY_SHARE, next_bytes):
-            found = self._greediest(by_pid, self._room.processes())
-            if found.filled_bytes >= little:
-                used_mb, limit_mb = found.used_bytes >> 20, room.limit_bytes >> 20
-                by_pid.pop(found.pid).end_for_memory(used_mb, limit_mb)
+        if left < max(low_bytes // HARDLY_SHARE, next_bytes):
+            largest = self._find_largest(by_pid, self._room.processes())
+            if largest.filled_bytes >= low_bytes:
+                used_mb, limit_mb = largest.used_bytes >> 20, room.limit_bytes >> 20
+                by_pid.pop(largest.pid).kill_for_memory(used_mb, limit_mb)
                 self._stopped_until_s = now_s + FREED_WITHIN_S
                 self._stop(by_pid)
                 return
@@ -191,9 +194,9 @@ class Warden:
         self._continue(by_pid)
 
     def _continue(self, by_pid: Mapping[int, Guarded]) -> None:
-        """Let stopped workers go on; while memory is short, one after each look. If all go on at
-        once, Linux lets each of them catch up before the warden has its turn: 20 workers have
-        delayed the next look by 0.6 s."""
+        """Let stopped workers go on; while memory is short, one after each check. If all go on at
+        once, Linux lets each of them catch up before the guard has its turn: 20 workers have
+        delayed the next check by 0.6 s."""
         self._stopped &= by_pid.keys()
         for pid in sorted(self._stopped)[: 1 if self.is_short else None]:
             by_pid[pid].signal(signal.SIGCONT)
@@ -232,7 +235,8 @@ class Greediest(NamedTuple):
 def greediest_of(
     workers: Collection[int], processes: Collection[int], idle_bytes: int = IDLE_BYTES
 ) -> Greediest:
-    """Find the worker that uses most memory, by asking the kernel about all ``processes`` of the container."""
+    """Find the worker that uses most memory, by asking the kernel about all ``processes`` of the
+    container."""
     used: Counter[int] = Counter()
     for pid in {*workers, *processes}:
         with contextlib.suppress(OSError):  # it has just ended

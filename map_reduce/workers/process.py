@@ -18,12 +18,12 @@ class Process(Protocol):
     """A worker process as seen by its parent: it ends or is killed, and is reaped."""
 
     @property
-    def greedy(self) -> tuple[int, ...]:
+    def oom_kill(self) -> tuple[int, ...]:
         """If it was ended because memory was running out: the MiB that it used, and the limit."""
 
     @property
     def pid(self) -> int:
-        """The process number; 0 if it has none yet."""
+        """The process id; 0 if it has none yet."""
 
     def note_ready(self) -> None:
         """Note that the process has reported that it is ready."""
@@ -36,7 +36,7 @@ class Process(Protocol):
 
     def reap(self, within_s: float) -> int | None:
         """The exit status of a killed process, as in ``Popen.returncode``. None if unknown: the
-        kernel cannot end it now, or the template that knew it is gone."""
+        kernel cannot end it now, or the fork server that knew it is gone."""
 
     def close(self) -> None:
         """Close the files that are held here for the process."""

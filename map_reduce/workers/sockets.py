@@ -1,7 +1,7 @@
 """Provides the Unix sockets between a node and its child processes.
 
 They are those of ``_socket``, the compiled base of :mod:`socket`. That module adds nothing that is
-needed here, and importing it would take a script and its template a twentieth of their start.
+needed here, and importing it would take a script and its fork server a twentieth of their start.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def job_of(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     """Each reply takes so long, and is a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
-    hearing = Hearing(cast(threading.Event, pauses), told=False)
+    hearing = Hearing(cast(threading.Event, pauses), is_notified=False)
     access = SimpleNamespace(
         hearing=lambda name: contextlib.nullcontext(hearing),
         is_open=True,

@@ -122,7 +122,7 @@ def test_an_error_has_its_type_and_its_record(engine):
         engine.startup(range(40), lambda n, x: [(x, 1 // (x - 33))], max).result(WAIT_S)
 
 
-def test_a_crash_is_told_with_its_record(engine):
+def test_a_crash_is_reported_with_its_record(engine):
     def crash(number, item):
         if item == 50:
             os.abort()

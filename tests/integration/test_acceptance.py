@@ -139,7 +139,7 @@ def seen(
     access = SimpleNamespace(
         records=SimpleNamespace(sights=lambda members: answers),
         members=lambda: tuple(Member(replica.address, 1) for replica in listed),
-        hearing=lambda name: contextlib.nullcontext(Hearing(threading.Event(), told=False)),
+        hearing=lambda name: contextlib.nullcontext(Hearing(threading.Event(), is_notified=False)),
     )
     return acceptance.await_acceptance(cast(Access, access), CERTIFICATE, None)
 

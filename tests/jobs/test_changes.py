@@ -26,7 +26,7 @@ class Event(threading.Event):
 def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
     changes = Changes()
     with changes.hearing("a job") as event:
-        hearing = Hearing(event, told=True)
+        hearing = Hearing(event, is_notified=True)
         hearing.listen(LONG_S)
         changes.note("a job")
         hearing.pause(0.0, LONG_S)
@@ -36,7 +36,7 @@ def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
 def test_a_change_before_asking_does_not() -> None:
     event = Event()
     event.set()
-    hearing = Hearing(event, told=True)
+    hearing = Hearing(event, is_notified=True)
     hearing.listen(LONG_S)
     hearing.pause(0.0, LONG_S)
     assert not event.is_set()
@@ -44,20 +44,20 @@ def test_a_change_before_asking_does_not() -> None:
 
 def test_a_thread_that_is_notified_waits_longer_between_requests() -> None:
     told, untold = Event(), Event()
-    Hearing(told, told=True).pause(1.0, 2.0)
-    Hearing(untold, told=False).pause(1.0, 2.0)
+    Hearing(told, is_notified=True).pause(1.0, 2.0)
+    Hearing(untold, is_notified=False).pause(1.0, 2.0)
     assert (told.waited_s, untold.waited_s) == ([2.0], [1.0])
 
 
 def test_nodes_hold_their_answers_where_nobody_here_tells() -> None:
-    assert Hearing(Event(), told=True).listen(LONG_S) == 0.0
-    assert Hearing(Event(), told=False).listen(LONG_S) == LONG_S
-    assert Hearing(Event(), told=False).listen(-1.0) == 0.0
+    assert Hearing(Event(), is_notified=True).listen(LONG_S) == 0.0
+    assert Hearing(Event(), is_notified=False).listen(LONG_S) == LONG_S
+    assert Hearing(Event(), is_notified=False).listen(-1.0) == 0.0
 
 
 def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
     event = Event()
-    hearing = Hearing(event, told=False)
+    hearing = Hearing(event, is_notified=False)
     hearing.listen(1e-9)
     while not hearing.was_held:
         pass

@@ -1,4 +1,4 @@
-"""What the C library holds and nobody uses goes back to the system, now and then."""
+"""Unused memory of the C library goes back to the system from time to time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ print(before - used_kib())
 """
 
 
-def test_pages_between_what_lives_are_given_back():
+def test_pages_between_live_objects_are_given_back():
     done = subprocess.run(
         [sys.executable, "-c", HOLED], capture_output=True, text=True, check=False
     )
@@ -44,5 +44,5 @@ def test_it_is_done_no_more_often_than_it_should():
     allocator, calls = Allocator(), []
     allocator._trim = calls.append
     for now_s in (5.0, 5.0 + TRIM_INTERVAL_S / 2, 5.0 + TRIM_INTERVAL_S, 6.0 + TRIM_INTERVAL_S):
-        allocator.see_to(now_s)
+        allocator.trim_if_due(now_s)
     assert calls == [0, 0]

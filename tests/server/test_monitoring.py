@@ -154,7 +154,7 @@ def test_there_is_nothing_else(server: MonitoringServer) -> None:
 
 
 @pytest.mark.parametrize("accept", ["", "application/openmetrics-text; version=1.0.0"])
-def test_prometheus_reads_what_there_is(server: MonitoringServer, accept: str) -> None:
+def test_prometheus_reads_the_published_metrics(server: MonitoringServer, accept: str) -> None:
     server.watch(lambda: FINE._replace(problems=("disk",)))
     reply = ask(server.address, "/metrics", accept=accept)
     assert reply.kind.startswith(accept.partition(";")[0] or "text/plain")
@@ -204,7 +204,7 @@ def test_dashboard_goes_by_labels_that_there_are(server: MonitoringServer) -> No
         assert told <= (grouped if is_aggregated else there), query
 
 
-def test_dashboard_and_documentation_name_what_there_is(server: MonitoringServer) -> None:
+def test_dashboard_and_documentation_name_the_published_metrics(server: MonitoringServer) -> None:
     server.watch(lambda: FINE)
     there = {name.split()[0] for name in figures(ask(server.address, "/metrics").text)}
     board = json.loads((ROOT / "deploy" / "grafana.json").read_text(encoding="utf-8"))

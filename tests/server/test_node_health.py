@@ -55,12 +55,12 @@ def asked(told: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member, 
 
 def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> None:
     count = Headcount({C}.__contains__, tmp_path)
-    count.look([A, B, C])
-    count.look([A, B])  # also one that was stopped: its data is still there
+    count.update([A, B, C])
+    count.update([A, B])  # also one that was stopped: its data is still there
     assert count.count() == (2, 3, (C.address,), {A.address, B.address})
-    count.look([A, B, D])
+    count.update([A, B, D])
     assert count.count()[:3] == (3, 3, ())
-    count.look([A, B])
+    count.update([A, B])
     count.accept()
     assert count.count()[:3] == (2, 2, ()), "at once, not at the next look"
     assert Headcount({C}.__contains__, tmp_path).last.wanted == 2
@@ -68,54 +68,56 @@ def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> N
 
 def test_a_node_that_has_just_died_is_not_missed_if_fewer_are_accepted(tmp_path: Path) -> None:
     count = Headcount(lambda member: False, tmp_path)
-    count.look([A, B, C])
+    count.update([A, B, C])
     count.accept()
-    count.look([A, B])
+    count.update([A, B])
     assert count.count()[:2] == (2, 2)
-    count.look([A])
+    count.update([A])
     assert count.count()[:2] == (1, 2)
 
 
-def test_without_data_folders_who_leaves_is_not_missed_also_if_that_is_heard_later() -> None:
+def test_without_data_folders_a_node_that_leaves_is_not_missed_also_if_that_is_known_later() -> (
+    None
+):
     left: set[Member] = set()
     count = Headcount(left.__contains__)
-    count.look([A, B, C])
+    count.update([A, B, C])
     left.add(C)
-    count.look([A, B])
+    count.update([A, B])
     assert count.last.wanted == 2
-    count.look([A])
+    count.update([A])
     assert count.last.wanted == 2
     left.add(B)
-    count.look([A])
+    count.update([A])
     assert count.last.wanted == 1
 
 
 def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_path: Path) -> None:
     count = Headcount({B, C}.__contains__, tmp_path, ports)
-    count.look([A, B, C])
-    count.look([A, B])
-    count.look([A])
+    count.update([A, B, C])
+    count.update([A, B])
+    count.update([A])
     moved = Member(Address("n", 9), 2)
     told = {A: 1, B: 2}
     again = Headcount(lambda member: False, tmp_path, asked(told))
-    again.look([A, B])
+    again.update([A, B])
     assert again.count()[:3] == (2, 3, (C.address,))
-    again.look([A, moved])
+    again.update([A, moved])
     assert again.count().missing == (), "it may be node 2 or 3 that has moved"
     told[moved] = 3
-    again.look([A, moved])
+    again.update([A, moved])
     assert again.count().missing == (B.address,)
     assert again.places() == {1: A.address, 2: B.address, 3: C.address}
 
 
 def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: Path) -> None:
-    Headcount(lambda member: False, tmp_path, ports).look([A, B, C, D])
+    Headcount(lambda member: False, tmp_path, ports).update([A, B, C, D])
     told: dict[Member, int] = {}
     count = Headcount(lambda member: False, tmp_path, asked(told))
-    count.look([A, B])
+    count.update([A, B])
     assert count.count()[:3] == (2, 4, ()), "none has told which one it is"
     told |= {A: 3, B: 4}
-    count.look([A, B])
+    count.update([A, B])
     assert count.count().missing == (A.address, B.address)
     health = health_of(headcount=count)
     assert [problem.text for problem in health.problems()] == [
@@ -123,10 +125,10 @@ def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: 
     ]
 
 
-def test_a_frozen_node_is_told_from_one_that_is_gone() -> None:
+def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
     count = Headcount(lambda member: False)
-    count.look([A, B, C])
-    count.look([A])
+    count.update([A, B, C])
+    count.update([A])
     frozen = {C.address}
     health = health_of(headcount=count, is_frozen=frozen.__contains__)
     health.step()
@@ -141,7 +143,7 @@ def test_a_frozen_node_is_told_from_one_that_is_gone() -> None:
 def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:
     (tmp_path / "nodes").write_text("3\n")
     count = Headcount(lambda member: False, tmp_path)
-    count.look([A, B])
+    count.update([A, B])
     assert count.count()[:3] == (2, 3, ())
 
 
@@ -181,7 +183,7 @@ def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) 
     ("days", "text"),
     [(3.2, "in 3 days"), (-1 / 24, "1 hour ago"), (0.01, "in less than an hour")],
 )
-def test_times_are_told_in_words(days: float, text: str) -> None:
+def test_times_are_reported_in_words(days: float, text: str) -> None:
     assert in_days(days) == text
 
 
@@ -216,10 +218,10 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
         now_s=clock,
         loops=[loop],
     )
-    count.look([A, B])
+    count.update([A, B])
     ends_at_s[0] = time.time() + 15 * 86400
     assert health.problems() == ()
-    count.look([A])
+    count.update([A])
     own.failure, late[0], free[0] = "No space left", "blocks have had too few copies", 0
     ends_at_s[0] = time.time() + 13.1 * 86400
     loop.in_step_s += 1
@@ -249,7 +251,7 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     assert caplog.messages[10:] == ["solved: problem with certificates"]
 
 
-def test_certificates_that_end_are_told_again_at_their_end(
+def test_certificates_that_end_are_reported_again_at_their_end(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock, ends_at_s = Clock(), [time.time() + 3600]

@@ -1,4 +1,4 @@
-"""What the settings of a node say of its workers reaches them."""
+"""The settings of a node reach its workers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_every_setting_of_workers_reaches_them() -> None:
     )
     assert len(Limits._fields) == 4  # a new one is to be in this test
     with contextlib.closing(prepare("127.0.0.1:1", ClusterConfig(hash_seed=5), config)) as begun:
-        launch = begun.births.launch
+        launch = begun.spawner.launch
         with contextlib.closing(workplace(begun, config).pool) as pool:
             assert pool.slots == 2
     assert launch.limits == Limits(100, 7, 300, 2)
@@ -49,5 +49,5 @@ def test_workers_of_a_script_can_open_as_many_files_as_it(
     config = NodeConfig() if configured is None else NodeConfig(worker_open_files_max=configured)
     begun = prepare("embedded:1", ClusterConfig(), config, alone=True)
     with contextlib.closing(begun):
-        assert begun.births.launch.limits.open_files_max == given
-        assert begun.births.launch.niceness == 0
+        assert begun.spawner.launch.limits.open_files_max == given
+        assert begun.spawner.launch.niceness == 0

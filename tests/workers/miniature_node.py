@@ -22,8 +22,8 @@ from map_reduce.workers.pool.spawner import Births
 
 def main(work: str, gate: str, scratch: str) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
-    births = Births(Launch(NODE, 0, Path(scratch)))
-    pool = ProcessWorkerPool(2, births, tasks_per_worker_max=100, warm=2)
+    worker_spawner = Births(Launch(NODE, 0, Path(scratch)))
+    pool = ProcessWorkerPool(2, worker_spawner, tasks_per_worker_max=100, warm=2)
     start(pool, order(telling(Gate(gate), getattr(worker_orders, work)), [0]))
     try:
         for line in sys.stdin:

@@ -140,7 +140,7 @@ def test_a_task_that_runs_too_long_is_ended(
     assert process_of(pool) != pid
 
 
-def test_a_timeout_tells_about_where_it_was(pool: ProcessWorkerPool) -> None:
+def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool) -> None:
     def slow_third(index: int, item: Any) -> Any:
         if index == 2:
             forever()
@@ -201,7 +201,7 @@ def test_a_death_is_an_outcome_in_words(
 
 
 @pytest.mark.parametrize("last", [0, 40])
-def test_a_careful_attempt_names_the_very_record_it_died_at(
+def test_a_traced_attempt_names_the_exact_record_it_died_at(
     pool: ProcessWorkerPool, last: int
 ) -> None:
     def die_at(index: int, item: Any) -> Any:
@@ -223,7 +223,7 @@ def test_a_careful_attempt_names_the_very_record_it_died_at(
     ],
     ids=["exit", "crash", "kill", "forever"],
 )
-def test_a_careful_attempt_tells_the_record_that_it_ended_at(
+def test_a_traced_attempt_reports_the_record_that_it_ended_at(
     pool: ProcessWorkerPool, end: Callable[[], Any], cause: str, sure: bool
 ) -> None:
     def ends_at(index: int, item: Any) -> Any:
@@ -416,7 +416,7 @@ def _python_that(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> 
     return calls
 
 
-def test_processes_that_do_not_start_are_told_of_and_not_tried_for_ever(
+def test_processes_that_do_not_start_are_reported_and_not_tried_for_ever(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = _python_that(tmp_path, monkeypatch, "echo no memory for that >&2; exit 9")
@@ -427,7 +427,7 @@ def test_processes_that_do_not_start_are_told_of_and_not_tried_for_ever(
     assert (failed.failure.kind, failed.retry) == ("JobError", True)
     calls_max = (
         1 + 2 * pool_slot.START_TRIES
-    )  # a template; each time one to use, and one in reserve
+    )  # a fork server; each time one to use, and one in reserve
     assert 1 < len(calls.read_text().split()) <= calls_max
 
 
@@ -533,7 +533,7 @@ def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) 
             start(pool, order(telling(gate, forever), [0], task=number))
         at_work = {int(gate.wait()) for gate in gates}
         with pool._lock:
-            assert pool._reserve._refill_at_s() == math.inf
+            assert pool._idle._refill_at_s() == math.inf
         pool.stop("job")
         assert not at_work & {*clean_ones(pool)}
 
@@ -548,6 +548,6 @@ def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
             gate.wait()
         monkeypatch.setattr(idle, "REST_S", 10 * WAIT_S)
         pool.stop("job", "whole", 0)
-        wait_for(lambda: len(pool._reserve._in_use) == 1)
+        wait_for(lambda: len(pool._idle._in_use) == 1)
         with pool._lock:
-            assert time.monotonic() + WAIT_S < pool._reserve._refill_at_s() < math.inf
+            assert time.monotonic() + WAIT_S < pool._idle._refill_at_s() < math.inf

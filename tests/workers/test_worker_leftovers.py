@@ -52,7 +52,7 @@ def test_an_alarm_does_not_go_off_in_the_next_task(pool: ProcessWorkerPool) -> N
     assert run(pool, left, [0], together=True) == {"alarm": [(0.0, 0.0)]}
 
 
-def test_a_child_that_was_not_waited_for_is_left_to_who_started_it(pool: ProcessWorkerPool) -> None:
+def test_a_child_that_was_not_waited_for_is_left_to_its_parent(pool: ProcessWorkerPool) -> None:
     def begin(index: int, item: Any) -> Any:
         sys.child = subprocess.Popen(["sh", "-c", "exit 7"])  # type: ignore[attr-defined]
         os.waitid(os.P_PID, sys.child.pid, os.WEXITED | os.WNOWAIT)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""What user code writes comes to the node line by line, whose it is and how it was written."""
+"""The output of user code reaches the node line by line, with its attempt and its stream."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def written(
     return ends, lines
 
 
-def test_output_errors_and_child_processes_are_heard_in_order(pool: ProcessWorkerPool) -> None:
+def test_output_errors_and_child_processes_are_captured_in_order(pool: ProcessWorkerPool) -> None:
     def say(index: int, item: Any) -> Any:
         print("printed", "\udcff", "ä")
         print("warned", file=sys.stderr)
@@ -74,7 +74,7 @@ def test_each_line_belongs_to_its_attempt(pool: ProcessWorkerPool) -> None:
 
 
 @pytest.mark.parametrize("way", ["exit", "kill", "error"])
-def test_the_last_words_are_told_with_the_failure(pool: ProcessWorkerPool, way: str) -> None:
+def test_the_last_lines_are_reported_with_the_failure(pool: ProcessWorkerPool, way: str) -> None:
     def end(index: int, item: Any) -> Any:
         for number in range(100):
             print("at", number)
@@ -101,7 +101,7 @@ def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPo
     assert {line.place: line.text for line in lines} == {n: f"record {n}" for n in range(3)}
 
 
-def test_much_is_heard_whole_and_takes_no_room_for_long(
+def test_much_is_captured_whole_and_takes_no_room_for_long(
     pool: ProcessWorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.workers.pool.output_reader.FREED_BYTES", 1 << 20)

@@ -115,7 +115,7 @@ def test_an_output_is_its_nodes_then(tmp_path: Path, nobody: WorkerUser) -> None
 
 
 @pytest.mark.parametrize("trick", ["link", "pipe", "folder", "long"])
-def test_a_note_that_leads_elsewhere_is_not_read(tmp_path: Path, trick: str) -> None:
+def test_a_trace_that_leads_elsewhere_is_not_read(tmp_path: Path, trick: str) -> None:
     note = tmp_path / "note"
     if trick == "link":
         (tmp_path / "other").write_bytes(b"\1" + bytes(4096))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from worker_orders import Gate, is_there, wait_for, wait_until_gone, workers_of
+from worker_orders import Gate, is_alive, wait_for, wait_until_gone, workers_of
 
 NODE_PROGRAM = Path(__file__).with_name("miniature_node.py")
 
@@ -57,7 +57,7 @@ def test_a_fork_of_the_node_keeps_no_workers_alive(gate: Gate, scratch: Path) ->
         try:
             process.kill()
             wait_until_gone(*workers)
-            assert is_there(fork)
+            assert is_alive(fork)
         finally:
             os.kill(fork, signal.SIGKILL)
 

@@ -179,7 +179,7 @@ def children_of(node: int | None = None) -> list[psutil.Process]:
 
 
 def workers_of(node: int | None = None) -> list[psutil.Process]:
-    """The worker processes of a node (this process by default), without their template."""
+    """The worker processes of a node (this process by default), without their fork server."""
     found = []
     for child in children_of(node):
         with contextlib.suppress(psutil.NoSuchProcess):  # just ended, or not reaped yet
@@ -188,7 +188,7 @@ def workers_of(node: int | None = None) -> list[psutil.Process]:
     return found
 
 
-def template_of(worker: int) -> int:
+def fork_server_pid(worker: int) -> int:
     """The process that a worker was forked from."""
     return psutil.Process(worker).ppid()
 
@@ -196,14 +196,14 @@ def template_of(worker: int) -> int:
 def kill_idle(pool: ProcessWorkerPool) -> int:
     """Kill the process that :func:`process_of` would tell of next, and wait for its end."""
     pid = process_of(pool)
-    [child] = [child for child in pool._reserve._of_jobs if child.pid == pid]
+    [child] = [child for child in pool._idle._assigned if child.pid == pid]
     os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: not child.is_there())
+    wait_for(lambda: not child.is_alive())
     return pid
 
 
-def is_there(pid: int) -> bool:
-    """Whether the process lives, or is a zombie of ours or of our template; others' zombies are
+def is_alive(pid: int) -> bool:
+    """Whether the process lives, or is a zombie of ours or of our fork server; others' zombies are
     init's to reap."""
     try:
         found = psutil.Process(pid)
@@ -216,7 +216,7 @@ def is_there(pid: int) -> bool:
 
 
 def wait_until_gone(*pids: int) -> None:
-    wait_for(lambda: not any(is_there(pid) for pid in pids))
+    wait_for(lambda: not any(is_alive(pid) for pid in pids))
 
 
 def wait_for(what: Callable[[], bool]) -> None:
@@ -278,10 +278,10 @@ def descriptors() -> set[str]:
 
 def clean_ones(pool: ProcessWorkerPool) -> list[int]:
     """The processes that are ready for the next jobs, once there are as many as are wanted."""
-    reserve = pool._reserve
-    wait_for(lambda: len(reserve._clean) >= reserve._clean_wanted)
-    wait_for(lambda: all(child.is_there() and child.ready for child in reserve._clean))
-    return [child.pid for child in reserve._clean]
+    idle_workers = pool._idle
+    wait_for(lambda: len(idle_workers._spares) >= idle_workers._spares_wanted)
+    wait_for(lambda: all(child.is_alive() and child.ready for child in idle_workers._spares))
+    return [child.pid for child in idle_workers._spares]
 
 
 def files_in(scratch: Path) -> list[Path]:
@@ -294,9 +294,11 @@ def process_pool(scratch: Path, slots: int = 1, **more: Any) -> Iterator[Process
     """A pool; that it leaves nothing is checked at the end."""
     before = descriptors()
     of_pool = {name: more.pop(name) for name in ("tasks_per_worker_max", "warm") if name in more}
-    of_script = more.pop("of_script", False)
-    births = Births(Launch(NODE, more.pop("hash_seed", 0), scratch, **more), of_script=of_script)
-    pool = ProcessWorkerPool(slots, births, **{"tasks_per_worker_max": 1000, **of_pool})
+    in_script = more.pop("in_script", False)
+    worker_spawner = Births(
+        Launch(NODE, more.pop("hash_seed", 0), scratch, **more), in_script=in_script
+    )
+    pool = ProcessWorkerPool(slots, worker_spawner, **{"tasks_per_worker_max": 1000, **of_pool})
     try:
         yield pool
     finally:

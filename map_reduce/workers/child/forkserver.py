@@ -1,8 +1,9 @@
-"""Runs the template: a process that imports what a worker needs, and forks workers on request.
+"""Runs the fork server: a process that imports what a worker needs, and forks workers on request.
 
-``workers/pool/forkserver_client.py`` explains the purpose and draws the messages. The template has one thread and
-runs no user code. Otherwise its forks would inherit locks that are never released, and other
-leftovers. So it counts its threads before each fork, and ends if it has more than one.
+``workers/pool/forkserver_client.py`` explains the purpose and draws the messages. The fork server
+has one thread and runs no user code. Otherwise its forks would inherit locks that are never
+released, and other leftovers. So it counts its threads before each fork, and ends if it has more
+than one.
 
 An ended worker stays a zombie until its group is killed and it is reaped, in one step. So its
 number cannot belong to another process while it is used.
@@ -51,16 +52,16 @@ class _Worker:
 
     def __init__(self, pid: int, handle: Socket) -> None:
         self.handle = handle
-        self.greedy: tuple[int, ...] = ()
+        self.oom_kill: tuple[int, ...] = ()
         self._pid = pid  # 0 once it is reaped
 
     @property
     def pid(self) -> int:
         return self._pid
 
-    def tell(self, what: bytes, *numbers: int) -> None:
+    def send(self, kind: bytes, *numbers: int) -> None:
         with contextlib.suppress(OSError):  # its slot no longer listens
-            self.handle.send(what + b" ".join(b"%d" % number for number in numbers))
+            self.handle.send(kind + b" ".join(b"%d" % number for number in numbers))
 
     def is_wanted(self) -> bool:
         """Whether its slot still holds the other end. Reads and drops its messages."""
@@ -78,10 +79,10 @@ class _Worker:
             with contextlib.suppress(ProcessLookupError):  # just forked, it has no group yet
                 os.killpg(self._pid, number)
 
-    def end_for_memory(self, used_mb: int, limit_mb: int) -> None:
-        self.greedy = used_mb, limit_mb
+    def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
+        self.oom_kill = used_mb, limit_mb
         self.kill()
-        self.tell(GREEDY, *self.greedy)
+        self.send(GREEDY, *self.oom_kill)
 
     def kill(self) -> None:
         if self._pid:
@@ -95,7 +96,7 @@ class _Worker:
         self.kill()
         _, status = os.waitpid(self._pid, 0)
         self._pid = 0
-        self.tell(ENDED, os.waitstatus_to_exitcode(status))
+        self.send(ENDED, os.waitstatus_to_exitcode(status))
         return True
 
 
@@ -106,22 +107,24 @@ class TemplateProcess:
         self,
         requests: Socket,
         lifeline: int,
-        orders: LaunchOptions,
+        options: LaunchOptions,
         *,
         has_packages: bool = False,
     ) -> None:
         self._requests = requests
         self._has_packages = has_packages
         self._lifeline = lifeline
-        self._orders = orders
-        self._living: set[_Worker] = set()
-        greediest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
-        self._warden = Warden(MemoryRoom(), greediest=greediest)
+        self._options = options
+        self._workers: set[_Worker] = set()
+        find_largest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
+        self._oom_guard = Warden(MemoryRoom(), find_largest=find_largest)
         self._forked_s = 0.0
         self._by_handle: dict[int, _Worker] = {}  # until their slots close the handles
         self._poller = select.poll()
-        self._hear, self._ring = os.pipe()  # the kernel writes to it when a child has ended
-        for end in (self._hear, self._ring):
+        self._sigchld_reader, self._sigchld_writer = (
+            os.pipe()
+        )  # the kernel writes to it when a child has ended
+        for end in (self._sigchld_reader, self._sigchld_writer):
             os.set_blocking(end, False)
 
     def serve(self) -> None:
@@ -129,45 +132,47 @@ class TemplateProcess:
         signal.signal(signal.SIGCHLD, lambda *_: None)
         # The node's program may have blocked the signal, and that is inherited.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
-        signal.set_wakeup_fd(self._ring, warn_on_full_buffer=False)
-        for end in (self._hear, self._requests.fileno()):
+        signal.set_wakeup_fd(self._sigchld_writer, warn_on_full_buffer=False)
+        for end in (self._sigchld_reader, self._requests.fileno()):
             self._poller.register(end, select.POLLIN)
         gc.freeze()  # otherwise garbage collection in a worker would copy every page
         self._requests.send(SERVING)
         while True:
             self._poller.modify(self._requests, select.POLLIN if self._may_fork() else 0)
             ready = {number for number, _ in self._poller.poll(self._wait_ms())}
-            self._warden.look(self._living)
-            if self._hear in ready:
-                os.read(self._hear, 1 << 12)
+            self._oom_guard.check(self._workers)
+            if self._sigchld_reader in ready:
+                os.read(self._sigchld_reader, 1 << 12)
                 self._reap()
             for number in ready & self._by_handle.keys():
-                self._hear_of(self._by_handle[number])
+                self._handle_kill(self._by_handle[number])
             if self._requests.fileno() in ready and not self._take_request():
                 return
 
     def _wait_ms(self) -> float | None:
-        wait_s = self._warden.wait_s
-        return 1000 * wait_s if self._living and wait_s is not None else None
+        wait_s = self._oom_guard.wait_s
+        return 1000 * wait_s if self._workers and wait_s is not None else None
 
     def _may_fork(self) -> bool:
         """Whether to start a worker if one is requested: it would use memory."""
-        if not self._living or not self._warden.is_short:
+        if not self._workers or not self._oom_guard.is_short:
             return True
         return time.monotonic() - self._forked_s > FORK_PAUSE_S
 
     def _take_request(self) -> bool:
         """Fork a worker if one is requested. Returns False if the node has closed its end."""
-        said, given = receive_descriptors(self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK)
-        if said != FORK:
+        message, descriptors = receive_descriptors(
+            self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK
+        )
+        if message != FORK:
             return False
         if len(os.listdir("/proc/self/task")) > 1:
-            _end_unless_alone()
-        handle = Socket(fileno=given[0])
+            _exit_unless_fork_safe()
+        handle = Socket(fileno=descriptors[0])
         handle.setblocking(False)
-        if not _hears_nothing(handle) or not self._fork(handle, *given[1:]):
+        if not _is_silent(handle) or not self._fork(handle, *descriptors[1:]):
             handle.close()
-        for descriptor in given[1:]:
+        for descriptor in descriptors[1:]:
             os.close(descriptor)
         return True
 
@@ -178,17 +183,19 @@ class TemplateProcess:
             os.write(errors, f"cannot fork: {error.strerror}".encode())
             return False
         if not pid:
-            self._be_a_worker(handle, connection, lifeline, errors)
+            self._become_worker(handle, connection, lifeline, errors)
         self._forked_s = time.monotonic()
         worker = _Worker(pid, handle)
-        worker.tell(BORN, pid)
-        self._living.add(worker)
+        worker.send(BORN, pid)
+        self._workers.add(worker)
         self._by_handle[handle.fileno()] = worker
         self._poller.register(handle, select.POLLIN)
         return True
 
-    def _be_a_worker(self, handle: Socket, connection: int, lifeline: int, errors: int) -> NoReturn:
-        """In the fork: close everything of the template, and start as a worker."""
+    def _become_worker(
+        self, handle: Socket, connection: int, lifeline: int, errors: int
+    ) -> NoReturn:
+        """In the fork: close everything of the fork server, and start as a worker."""
         try:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -196,20 +203,20 @@ class TemplateProcess:
             os.dup2(errors, 1)
             os.dup2(errors, 2)
             os.close(errors)
-            for own in (self._hear, self._ring, self._lifeline):
+            for own in (self._sigchld_reader, self._sigchld_writer, self._lifeline):
                 os.close(own)
             others = [worker.handle for worker in self._by_handle.values()]
-            for mine in (self._requests, handle, *others):
-                mine.close()
+            for inherited in (self._requests, handle, *others):
+                inherited.close()
             if self._has_packages:
                 draw_anew()
-            work(connection, lifeline, self._orders)
-        except BaseException:  # noqa: BLE001  it must not continue as the template
+            work(connection, lifeline, self._options)
+        except BaseException:  # noqa: BLE001  it must not continue as the fork server
             sys.excepthook(*sys.exc_info())
         finally:
             os._exit(EXIT_NOT_BORN)
 
-    def _hear_of(self, worker: _Worker) -> None:
+    def _handle_kill(self, worker: _Worker) -> None:
         """Kill the worker: its slot has asked for that, or has closed the handle."""
         worker.kill()
         if not worker.is_wanted():
@@ -218,12 +225,12 @@ class TemplateProcess:
             worker.handle.close()
 
     def _reap(self) -> None:
-        for worker in [*self._living]:
+        for worker in [*self._workers]:
             if worker.reap():
-                self._living.discard(worker)
+                self._workers.discard(worker)
 
 
-def _hears_nothing(handle: Socket) -> bool:
+def _is_silent(handle: Socket) -> bool:
     """Whether neither "kill" nor the end has come before the worker exists."""
     try:
         handle.recv(SAID_BYTES_MAX)
@@ -234,24 +241,24 @@ def _hears_nothing(handle: Socket) -> bool:
     return False
 
 
-def _end_unless_alone() -> None:
+def _exit_unless_fork_safe() -> None:
     if not is_alone():
         print("it has started threads", file=sys.stderr)
         os._exit(EXIT_NOT_ALONE)
 
 
 def main() -> None:
-    """Start the template. ``workers/interpreter.py`` passes the arguments."""
+    """Start the fork server. ``workers/interpreter.py`` passes the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
     sock = Socket(fileno=requests)
-    told = sock.recv(ORDERS_BYTES_MAX).decode()
-    if not told:
+    setup = sock.recv(ORDERS_BYTES_MAX).decode()
+    if not setup:
         return  # the node has closed its end
-    orders, variables, packages = told.split("\0")
+    arguments, variables, packages = setup.split("\0")
     if packages:
         set_variables(msgspec.json.decode(variables), whole=False)
         import_ahead(packages.split())
-        _end_unless_alone()
-    options = LaunchOptions.read(orders.split("\n"))
+        _exit_unless_fork_safe()
+    options = LaunchOptions.read(arguments.split("\n"))
     TemplateProcess(sock, lifeline, options, has_packages=bool(packages)).serve()

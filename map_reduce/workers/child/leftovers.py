@@ -30,7 +30,7 @@ class Leftovers:
         self._streams = [identity_of(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
 
-    def in_the_way(self) -> str:
+    def reason_to_recycle(self) -> str:
         """Why the process must be replaced, or "". Called between two tasks."""
         signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
         if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
@@ -39,12 +39,12 @@ class Leftovers:
             return f"more than {FILES_MAX} files were left open"
         if threading.active_count() > THREADS_MAX:
             return f"more than {THREADS_MAX} threads are still running"
-        if _children() > CHILDREN_MAX:
+        if _count_children() > CHILDREN_MAX:
             return f"more than {CHILDREN_MAX} child processes are still running"
         return ""
 
 
-def _children() -> int:
+def _count_children() -> int:
     """The number of child processes, including ended ones that the code that started them has not
     waited for. 0 if the system does not tell."""
     try:

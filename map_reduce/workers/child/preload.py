@@ -2,14 +2,14 @@
 
 Each job has processes of its own, and importing pandas or torch
 takes seconds of processor time in each of them. So once two jobs have needed the same packages,
-another template imports them, and the processes of further such jobs are its forks. Only packages
-that the script itself has imported count, and no module of the user: a job finds nothing that it
-would not find in the script. On a cluster, the scripts of these jobs must have imported the same
-packages, and set the same environment variables, which packages can read on import.
+another fork server imports them, and the processes of further such jobs are its forks. Only
+packages that the script itself has imported count, and no module of the user: a job finds nothing
+that it would not find in the script. On a cluster, the scripts of these jobs must have imported the
+same packages, and set the same environment variables, which packages can read on import.
 
 A fork copies one thread only, and others could hold a lock that is then never released. Numeric
 libraries start threads when they are imported, but end them before each fork. If other threads are
-left after one, the template is not used.
+left after one, the fork server is not used.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ _generators: list[Any] = []
 
 def import_ahead(names: Sequence[str]) -> None:
     """Import these modules, as far as possible, and let their threads end."""
-    import random  # late: most templates import no packages
+    import random  # late: most fork servers import no packages
 
     seed: Any = random.Random.seed
 
-    def noted(generator: Any, a: Any = None, *more: Any) -> None:
+    def recording_seed(generator: Any, a: Any = None, *more: Any) -> None:
         if a is None:
             _generators.append(generator)
         seed(generator, a, *more)
 
-    random.Random.seed = noted  # type: ignore[method-assign, assignment]
+    random.Random.seed = recording_seed  # type: ignore[method-assign, assignment]
     try:
         for name in names:
             try:
@@ -58,10 +58,10 @@ def is_alone() -> bool:
     if len(threads) == 1:
         return True
     main = str(os.getpid())
-    return all(thread == main or _name_of_thread(thread) in FORK_WELL for thread in threads)
+    return all(thread == main or _thread_name(thread) in FORK_WELL for thread in threads)
 
 
-def _name_of_thread(thread: str) -> str:
+def _thread_name(thread: str) -> str:
     try:
         with open(f"/proc/self/task/{thread}/comm") as file:
             return file.read().strip()
@@ -73,7 +73,7 @@ def draw_anew() -> None:
     """In a fork: give the packages' random generators new seeds, as after an import."""
     for generator in _generators:
         generator.seed()
-    if (of_numpy := sys.modules.get("numpy.random")) is not None:
-        of_numpy.seed()
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
     if (torch := sys.modules.get("torch")) is not None:
         torch.default_generator.seed()

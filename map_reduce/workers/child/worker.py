@@ -83,10 +83,11 @@ FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
 use."""
 
 LONG_IMPORT_S = 0.05
-"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the process reports which modules they were."""
+"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the
+process reports which modules they were."""
 
 _READER = worker_side()
-"""Created at import, and so in the template, for all worker processes."""
+"""Created at import, and so in the fork server, for all worker processes."""
 
 
 class NodeConnection:
@@ -133,7 +134,7 @@ class WorkerProcess:
         self._running: Run | None = None
         self._tracker = Tracker()
         self._watch = Watch(0.0)
-        self._bound = MemoryBound(0)
+        self._memory_limit = MemoryBound(0)
         self._main = threading.get_ident()
         self._output = OutputMarker()
         self._stdout_bytes_at_load = 0
@@ -141,11 +142,11 @@ class WorkerProcess:
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         # A third of the cost of threading.Thread, and user code does not see the thread.
-        _thread.start_new_thread(self._keep_watch, ())
+        _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
         leftovers: Leftovers | None = None
         while True:
-            run = _taken(self._inbox.get())
+            run = _claim(self._inbox.get())
             if run is None:
                 continue
             if leftovers is None:
@@ -173,11 +174,11 @@ class WorkerProcess:
         try:
             if run.order.careful:
                 note = Note(note_in(run.folder, run.number))
-                tracker.note = _writing(note)
+                tracker.note = _trace_callback(note)
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
-            self._bound = MemoryBound(mb_max)
+            self._memory_limit = MemoryBound(mb_max)
             bound = bound_of(mb_max, self._limits.slots)
-            with self._bound:
+            with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
@@ -193,10 +194,10 @@ class WorkerProcess:
                         self._connection.send(Imported(*arrival.imported(known)))
                 gauge = MemoryGauge(bound)
                 output = output_in(run.folder, run.number)
-                given = order, run.local, output, tracker, self._functions, self._node, gauge
+                arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 if watch.profile is not None:
                     watch.profile.begin()
-                outcome, path = run_attempt(*given, small)
+                outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = escaped(error, run.order.attempt, self._node, mb_max), None
         self._running = None
@@ -204,19 +205,19 @@ class WorkerProcess:
             note.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
-        recycle = _flush() or leftovers.in_the_way() or self._mistrusted(outcome)
+        recycle = _flush() or leftovers.reason_to_recycle() or self._reason_to_recycle(outcome)
         self._output.warn_of_overwriting()
         written = self._output.position()
         try:
-            made = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
-            ended = Ended(run.number, outcome, path is not None, recycle, made, written)
+            small_output = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
+            ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
             self._connection.send(ended)
         except ProtocolError as error:
             failed = escaped(error, run.order.attempt, self._node)
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
-    def _mistrusted(self, outcome: Outcome) -> str:
+    def _reason_to_recycle(self, outcome: Outcome) -> str:
         """Why the next attempt must run in another process, or ""."""
         if self._functions is None:
             return "the functions of its job could not be loaded"
@@ -229,7 +230,7 @@ class WorkerProcess:
             return "a record of a sample was interrupted in it"
         return ""
 
-    def _keep_watch(self) -> None:
+    def _run_watcher(self) -> None:
         try:
             self._listen()
         finally:
@@ -243,8 +244,8 @@ class WorkerProcess:
         wait_s = LOOK_INTERVAL_S
         while True:
             busy = self._waiting or self._running
-            events = poller.poll(self._bound.pause_s(wait_s) * 1000 if busy else None)
-            self._bound.look()
+            events = poller.poll(self._memory_limit.pause_s(wait_s) * 1000 if busy else None)
+            self._memory_limit.check()
             wait_s = FIRST_LOOK_S if events else LOOK_INTERVAL_S
             if self._watch.profile is not None:
                 wait_s = PROFILE_INTERVAL_S
@@ -253,7 +254,9 @@ class WorkerProcess:
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
                 self._watch.look(frame_of(self._main), now_s)
-                rest = tracker.extent.give_back(now_s) or self._share(tracker, now_s)
+                rest = tracker.extent.give_back(now_s) or self._request_more_reducers(
+                    tracker, now_s
+                )
                 if rest is not None:
                     self._connection.send(GaveBack(run.number, rest))
             if events:
@@ -261,20 +264,20 @@ class WorkerProcess:
                 if not _READER.receive(self._connection.socket):
                     return
                 for message in _READER.messages():
-                    self._hear(message)
+                    self._handle_message(message)
             elif run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
-                self._connection.send(_report(run, tracker, self._output.position()))
+                self._connection.send(_build_report(run, tracker, self._output.position()))
 
-    def _share(self, tracker: Tracker, now_s: float) -> Rest | None:
+    def _request_more_reducers(self, tracker: Tracker, now_s: float) -> Rest | None:
         """Ask for the reduce to start over with more tasks, unless the job prints to standard
         output. Its lines can be results, and other tasks would print them a second time."""
         prints = self._output.stdout_bytes > self._stdout_bytes_at_load
         return None if prints else tracker.share(now_s)
 
-    def _hear(self, message: ToWorker) -> None:
+    def _handle_message(self, message: ToWorker) -> None:
         if isinstance(message, Recall):
-            given_back = _taken(self._waiting.get(message.number, [])) is not None
+            given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:
                 del self._waiting[message.number]
             self._connection.send(Recalled(message.number, given_back))
@@ -283,7 +286,7 @@ class WorkerProcess:
             self._inbox.put(waiting)
 
 
-def _taken(waiting: list[Run]) -> Run | None:
+def _claim(waiting: list[Run]) -> Run | None:
     """Take the attempt, unless another thread has taken it."""
     try:
         return waiting.pop()
@@ -291,7 +294,7 @@ def _taken(waiting: list[Run]) -> Run | None:
         return None
 
 
-def _report(run: Run, tracker: Tracker, written: int) -> Report:
+def _build_report(run: Run, tracker: Tracker, written: int) -> Report:
     try:
         current = sendable(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
@@ -299,7 +302,7 @@ def _report(run: Run, tracker: Tracker, written: int) -> Report:
     return Report(run.number, tracker.records, tracker.bytes_in, current, written)
 
 
-def _writing(note: Note) -> Callable[[str, int, str, str], None]:
+def _trace_callback(note: Note) -> Callable[[str, int, str, str], None]:
     def write(phase: str, position: int, where: str, record: str) -> None:
         noted = Noted(phase, position, time.monotonic(), where, record)
         note.write(noted.text() if phase else "")
@@ -345,7 +348,7 @@ def die_with(lifeline: int) -> None:
     signal_at_end(lifeline, signal.SIGKILL, -os.getpgrp())
 
 
-def _volunteer() -> None:
+def _raise_oom_score() -> None:
     """Make the kernel end this process before its node when memory runs out."""
     with contextlib.suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
         score = b"%d" % oom_score_of_workers()
@@ -369,24 +372,24 @@ class LaunchOptions(NamedTuple):
         return cls(node, int(niceness), Limits(*map(int, limits)))
 
 
-def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
+def work(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
     """Run as a worker process for the node at the other end of these two descriptors."""
     HERE.be_a_worker()
     del sys.argv[1:]
     die_with(lifeline)
-    _volunteer()
-    confine(orders.limits)
+    _raise_oom_score()
+    confine(options.limits)
     sock = Socket(fileno=connection)
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
-    worker = WorkerProcess(NodeConnection(sock), orders.node, orders.limits)
+    worker = WorkerProcess(NodeConnection(sock), options.node, options.limits)
     gc.freeze()  # imported modules stay for good, and are shared with other workers
     gc.enable()
-    os.nice(orders.niceness)  # only now: a job may be waiting until the process is ready
+    os.nice(options.niceness)  # only now: a job may be waiting until the process is ready
     worker.serve()
 
 
 def main() -> None:
     """Start a worker process with its own interpreter."""
-    connection, lifeline, *orders = sys.argv[1:]
-    work(int(connection), int(lifeline), LaunchOptions.read(orders))
+    connection, lifeline, *options = sys.argv[1:]
+    work(int(connection), int(lifeline), LaunchOptions.read(options))

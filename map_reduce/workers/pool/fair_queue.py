@@ -52,11 +52,11 @@ class FairQueue:
 
     def put(self, task: Assignment) -> None:
         """Add a task that waits for a slot."""
-        self._share_of(task).waiting.append(task)
+        self._get_share(task).waiting.append(task)
 
     def begin(self, task: Assignment) -> None:
         """Note that a task gets a slot without having waited, or after it was taken ahead."""
-        share = self._share_of(task)
+        share = self._get_share(task)
         share.ahead.discard(task)
         share.running[task] = self._now_s()
 
@@ -68,7 +68,7 @@ class FairQueue:
                 functions, unless it is another job's turn.
         """
         now_s = self._now_s()
-        share = self._continued(last, now_s) or self._next_share(now_s)
+        share = self._share_to_continue(last, now_s) or self._next_share(now_s)
         if share is None:
             return None
         task = share.waiting.popleft()
@@ -78,7 +78,7 @@ class FairQueue:
     def take_ahead(self, job: JobKey) -> Assignment | None:
         """Take the next task of this job, for a slot that will soon be free. Returns None if it is
         another job's turn. Then call :meth:`begin` or :meth:`put_back` for the task."""
-        share = self._continued(job, self._now_s())
+        share = self._share_to_continue(job, self._now_s())
         if share is None:
             return None
         task = share.waiting.popleft()
@@ -87,13 +87,13 @@ class FairQueue:
 
     def put_back(self, task: Assignment) -> None:
         """Return a task that was taken ahead. It is the next of its job again."""
-        share = self._share_of(task)
+        share = self._get_share(task)
         share.ahead.discard(task)
         share.waiting.appendleft(task)
 
     def forget(self, task: Assignment) -> None:
         """Forget a task that was taken ahead and is no longer wanted."""
-        self._share_of(task).ahead.discard(task)
+        self._get_share(task).ahead.discard(task)
         self._forget_idle()
 
     def end(self, task: Assignment) -> None:
@@ -108,7 +108,7 @@ class FairQueue:
             share.waiting = deque(task for task in share.waiting if not unwanted(task))
         self._forget_idle()
 
-    def _continued(self, job: JobKey | None, now_s: float) -> _Share | None:
+    def _share_to_continue(self, job: JobKey | None, now_s: float) -> _Share | None:
         """The share of a slot's job, if the slot should continue with it."""
         share = None if job is None else self._shares.get(job)
         if share is None or not share.waiting:
@@ -117,14 +117,14 @@ class FairQueue:
             return share
         other = self._next_share(now_s)
         assert other is not None
-        is_over = self._used_s(share, now_s) - self._used_s(other, now_s) > TURN_S
-        return None if is_over else share
+        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > TURN_S
+        return None if has_used_its_slice else share
 
     def _next_share(self, now_s: float) -> _Share | None:
         ready = [share for share in self._shares.values() if share.waiting]
         return min(ready, key=lambda share: self._rank(share, now_s)) if ready else None
 
-    def _share_of(self, task: Assignment) -> _Share:
+    def _get_share(self, task: Assignment) -> _Share:
         job = task.job
         share = self._shares.get(job)
         if share is None:

@@ -2,23 +2,23 @@
 
 A new interpreter needs about 50 ms of processor time to
 import what a worker needs. A fork of one that has done so needs 2 ms, and shares its memory. So a
-pool starts one interpreter, the template, which only imports and then forks on request. It has one
-thread and never runs user code, so its forks are as good as new. Its own code is in
+pool starts one interpreter, the fork server, which only imports and then forks on request. It has
+one thread and never runs user code, so its forks are as good as new. Its own code is in
 ``workers/child/forkserver.py``.
 
-Each worker process has a *handle*: a socket between the template, its parent, and its slot. So
+Each worker process has a *handle*: a socket between the fork server, its parent, and its slot. So
 slots never wait for one another::
 
-    pool ── fork, with the worker's descriptors ──▶ template         (one socket for all)
-    slot ◀── forked 4711 ── template                                   (the handle)
-    slot ◀── ended -9 ── template      it ended by itself, or was killed
-    slot ── kill ──▶ template          also by closing the handle
+    pool ── fork, with the worker's descriptors ──▶ fork server      (one socket for all)
+    slot ◀── forked 4711 ── fork server                              (the handle)
+    slot ◀── ended -9 ── fork server      it ended by itself, or was killed
+    slot ── kill ──▶ fork server          also by closing the handle
 
-Only the template signals and reaps its workers, and it signals none that it has reaped. So it never
-uses a process number that the kernel has given to another process.
+Only the fork server signals and reaps its workers, and it signals none that it has reaped. So it
+never uses a process id that the kernel has given to another process.
 
-If the template ends, nothing hangs: the kernel closes the handles, and all descriptors on their way
-to it. Its workers continue, and end with their node or when their slot closes the handle. Only
+If the fork server ends, nothing hangs: the kernel closes the handles, and all descriptors on their
+way to it. Its workers continue, and end with their node or when their slot closes the handle. Only
 their exit status is unknown then.
 """
 
@@ -56,7 +56,7 @@ from map_reduce.workers.sockets import (
 BIRTH_WAIT_S = 20.0
 
 IMPORT_WAIT_S = 600.0
-"""How long a process can take to start while its template still imports packages."""
+"""How long a process can take to start while its fork server still imports packages."""
 
 ERROR_BYTES_MAX = 2000
 
@@ -75,7 +75,7 @@ class Template:
     def __init__(
         self,
         launch: Launch,
-        begun: Beginning | None = None,
+        prestarted: Beginning | None = None,
         packages: Sequence[str] = (),
         variables: Mapping[str, str | None] | None = None,
     ) -> None:
@@ -84,18 +84,18 @@ class Template:
             environment = {**os.environ, **environment}
         self._packages = frozenset(packages)
         self._installed = _installed_at() if packages else ()
-        if begun is not None and not begun.is_like(environment, as_user):
-            begun.end()
-            begun = None
-        self._process = begun or Beginning(origin, environment, as_user)
+        if prestarted is not None and not prestarted.matches(environment, as_user):
+            prestarted.end()
+            prestarted = None
+        self._process = prestarted or Beginning(origin, environment, as_user)
         self._requests = self._process.requests
         self._lock = threading.Lock()
         self.users = 0
         """How many of its worker processes are still in use. Its pool counts them."""
         with contextlib.suppress(OSError):  # it has ended, and its status will show that
-            told = msgspec.json.encode(variables or {}).decode()
-            orders = "\n".join(launch.arguments()), told, " ".join(packages)
-            self._requests.send("\0".join(orders).encode()[:ORDERS_BYTES_MAX])
+            encoded = msgspec.json.encode(variables or {}).decode()
+            options = "\n".join(launch.arguments()), encoded, " ".join(packages)
+            self._requests.send("\0".join(options).encode()[:ORDERS_BYTES_MAX])
 
     def is_fresh(self) -> bool:
         """Whether an interpreter started now would inherit the same state, and import the same
@@ -121,10 +121,10 @@ class Template:
     def is_serving(self) -> bool:
         """Whether it is ready to fork."""
         with self._lock:
-            if not self._process.said:
+            if not self._process.last_message:
                 with contextlib.suppress(OSError):
-                    self._process.said = self._requests.recv(SAID_BYTES_MAX)
-            return self._process.said == SERVING
+                    self._process.last_message = self._requests.recv(SAID_BYTES_MAX)
+            return self._process.last_message == SERVING
 
     @property
     def status(self) -> int | None:
@@ -132,7 +132,7 @@ class Template:
         with self._lock:
             return self._process.process.poll()
 
-    def ends(self) -> bool:
+    def await_end(self) -> bool:
         """Wait for its end, which has begun. False if that takes too long."""
         with self._lock:
             return self._process.await_end()
@@ -141,17 +141,17 @@ class Template:
         """Request a worker process with these descriptors. It starts some time later.
 
         Raises:
-            OSError: the template has ended, or has too many requests.
+            OSError: the fork server has ended, or has too many requests.
         """
         handle, theirs = message_pair()
         with contextlib.ExitStack() as undo, contextlib.closing(theirs):
             undo.callback(handle.close)
-            given = [theirs.fileno(), connection, lifeline, errors]
-            send_descriptors(self._requests, FORK, given)
+            descriptors = [theirs.fileno(), connection, lifeline, errors]
+            send_descriptors(self._requests, FORK, descriptors)
             undo.pop_all()
         return Forked(self, handle)
 
-    def last_words(self) -> str:
+    def error_output(self) -> str:
         """The end of its error output."""
         errors = self._process.errors
         start = max(0, os.fstat(errors).st_size - ERROR_BYTES_MAX)
@@ -159,7 +159,7 @@ class Template:
         return data.decode("utf-8", "replace").strip()
 
     def end(self) -> None:
-        """Kill and reap the template. All its workers must have been released."""
+        """Kill and reap the fork server. All its workers must have been released."""
         with self._lock:
             self._process.end()
 
@@ -177,51 +177,51 @@ def _installed_at() -> tuple[int, ...]:
 
 
 class Forked:
-    """A worker process requested from a template (a :class:`.Process`). Used by one thread."""
+    """A worker process requested from a fork server (a :class:`.Process`). Used by one thread."""
 
-    def __init__(self, template: Template, handle: Socket) -> None:
-        self._template = template
+    def __init__(self, fork_server: Template, handle: Socket) -> None:
+        self._fork_server = fork_server
         self._handle = handle
         handle.setblocking(False)
-        self._asked_s = time.monotonic()
+        self._requested_s = time.monotonic()
         self._pid = 0
         self._status: int | None = None
-        self.greedy: tuple[int, ...] = ()
-        self._lost = False  # the template has ended, or has closed the handle
+        self.oom_kill: tuple[int, ...] = ()
+        self._lost = False  # the fork server has ended, or has closed the handle
 
     @property
     def pid(self) -> int:
-        self._hear()
+        self._read_messages()
         return self._pid
 
     def note_ready(self) -> None:
-        # The template can end while it has paused the worker (``workers/oom_guard.py``).
+        # The fork server can end while it has paused the worker (``workers/oom_guard.py``).
         if pid := self.pid:
             with contextlib.suppress(ProcessLookupError):  # the worker has just ended
                 signal_at_end(self._handle.fileno(), signal.SIGCONT, -pid)
 
     @property
-    def template(self) -> Template:
-        return self._template
+    def fork_server(self) -> Template:
+        return self._fork_server
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the template has not forked it for too long, even if it still runs."""
-        wait_s = IMPORT_WAIT_S if self._template.is_importing else BIRTH_WAIT_S
-        return not self.pid and time.monotonic() - self._asked_s > wait_s
+        """Whether the fork server has not forked it for too long, even if it still runs."""
+        wait_s = IMPORT_WAIT_S if self._fork_server.is_importing else BIRTH_WAIT_S
+        return not self.pid and time.monotonic() - self._requested_s > wait_s
 
     def has_ended(self, within_s: float) -> bool:
         self._await_end(within_s)
         return self._status is not None
 
     def kill(self) -> None:
-        with contextlib.suppress(OSError):  # the worker or the template has ended
+        with contextlib.suppress(OSError):  # the worker or the fork server has ended
             self._handle.send(KILL)
 
     def reap(self, within_s: float) -> int | None:
-        # A template that is not ready yet will find the handle closed and fork nothing. It says
+        # A fork server that is not ready yet will find the handle closed and fork nothing. It says
         # that it is ready before it looks, and "kill" was sent before this question.
-        if self._template.is_serving:
+        if self._fork_server.is_serving:
             self._await_end(within_s)
         return self._status
 
@@ -232,27 +232,27 @@ class Forked:
         deadline_s = time.monotonic() + within_s
         poller = select.poll()
         poller.register(self._handle, select.POLLIN)
-        self._hear()
+        self._read_messages()
         while self._status is None and not self._lost:
             left_s = deadline_s - time.monotonic()
             if left_s <= 0 or not poller.poll(1000 * left_s):
                 return
-            self._hear()
+            self._read_messages()
 
-    def _hear(self) -> None:
-        """Read the template's messages about this worker."""
+    def _read_messages(self) -> None:
+        """Read the fork server's messages about this worker."""
         while not self._lost:
             try:
-                said = self._handle.recv(SAID_BYTES_MAX)
+                message = self._handle.recv(SAID_BYTES_MAX)
             except BlockingIOError:
                 return
             except OSError:  # closed at either end
-                said = b""
-            if said.startswith(BORN):
-                self._pid = int(said[1:])
-            elif said.startswith(GREEDY):
-                self.greedy = tuple(map(int, said[1:].split()))
-            elif said.startswith(ENDED):
-                self._status = int(said[1:])
+                message = b""
+            if message.startswith(BORN):
+                self._pid = int(message[1:])
+            elif message.startswith(GREEDY):
+                self.oom_kill = tuple(map(int, message[1:].split()))
+            elif message.startswith(ENDED):
+                self._status = int(message[1:])
             else:
                 self._lost = True

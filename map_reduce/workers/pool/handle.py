@@ -43,63 +43,63 @@ class Child:
         OSError: the process cannot be started.
     """
 
-    def __init__(self, births: Births, imports: bytes = b"") -> None:
+    def __init__(self, spawner: Births, imports: bytes = b"") -> None:
         self.job: JobKey | None = None
         """The job whose functions it runs: that of its first attempt."""
-        self.is_over = False
+        self.job_is_over = False
         """Whether that job is over. Guarded by the pool's lock."""
         self.idle_since_s = 0.0
         self.ready = False
         self.attempts = 0
-        self.brisk = False  # whether the last attempt was short
+        self.was_fast = False  # whether the last attempt was short
         self.recalling = False
         """Whether it was asked to give back an attempt, and its answer has not been read."""
-        self.said: deque[FromWorker] = deque()
+        self.inbox: deque[FromWorker] = deque()
         self.closed = False
         """Whether the process has closed its end of the connection. It has ended, or is lost."""
         self.killed = False
         """Whether another party ended it by SIGKILL: the kernel, when memory ran out, or a user."""
-        self._births = births
+        self._spawner = spawner
         self._folder: Path | None = None
         self._fault = ""
         self._reader = daemon_side()
         self._outgoing = bytearray()
-        with contextlib.ExitStack() as undo, contextlib.ExitStack() as given:
-            self._written = undo.enter_context(unnamed_file(births.launch.scratch))
+        with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
+            self._output_file = undo.enter_context(unnamed_file(spawner.launch.scratch))
             self.socket, theirs = stream_pair()
             undo.callback(self.socket.close)
-            given.callback(theirs.close)
+            child_ends.callback(theirs.close)
             lifeline, self._lifeline = os.pipe()
-            given.callback(os.close, lifeline)
+            child_ends.callback(os.close, lifeline)
             undo.callback(os.close, self._lifeline)
-            given_to_it = theirs.fileno(), lifeline, self._written.fileno()
-            self._process = births.start(*given_to_it, imports)
+            descriptors = theirs.fileno(), lifeline, self._output_file.fileno()
+            self._process = spawner.start(*descriptors, imports)
             undo.pop_all()
         self.socket.setblocking(False)
-        self.output = OutputReader(self._written.fileno())
+        self.output = OutputReader(self._output_file.fileno())
 
     @property
     def pid(self) -> int:
-        """The process number; 0 if it has none yet."""
+        """The process id; 0 if it has none yet."""
         return self._process.pid
 
     @property
     def awaits_packages(self) -> bool:
         """Whether it starts only when packages are imported."""
-        return isinstance(self._process, Forked) and self._process.template.is_importing
+        return isinstance(self._process, Forked) and self._process.fork_server.is_importing
 
     def is_fresh_for(self, job: JobKey) -> bool:
         """Whether a process started now for the job would inherit the same state."""
-        return self._births.is_fresh(self._process, job)
+        return self._spawner.is_fresh(self._process, job)
 
-    def is_of(self, job_id: str) -> bool:
+    def belongs_to(self, job_id: str) -> bool:
         return self.job is not None and self.job.job_id == job_id
 
     def folder_for(self, task: Assignment) -> Path:
         """The process's own folder, named by its first attempt. Creating a folder for each attempt
         would take longer than a small attempt itself."""
         if self._folder is None:
-            launch = self._births.launch
+            launch = self._spawner.launch
             folder = task.folder(launch.scratch)
             folder.mkdir()
             self._folder = folder
@@ -128,8 +128,8 @@ class Child:
         """Send and receive as much as possible without waiting. Returns whether anything was
         received.
 
-        Messages are added to ``said``, except Ready, which sets the attribute of that name, and
-        Imported, which is for the next template. If a process sends an invalid message, it is
+        Messages are added to ``inbox``, except Ready, which sets the attribute of that name, and
+        Imported, which is for the next fork server. If a process sends an invalid message, it is
         treated as if it had closed its connection.
         """
         self._send_more()
@@ -151,17 +151,17 @@ class Child:
                 self._process.note_ready()
             elif isinstance(message, Imported):
                 if self.job is not None:
-                    self._births.learn(self.job, message)
+                    self._spawner.learn(self.job, message)
             else:
-                self.said.append(message)
+                self.inbox.append(message)
         return True
 
-    def is_there(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether an idle process can still take an attempt, as far as is known."""
         while not self.closed and self.pump():
             pass
-        while self.said:  # at most the answer to a question during its last attempt
-            if isinstance(self.said.popleft(), Recalled):
+        while self.inbox:  # at most the answer to a question during its last attempt
+            if isinstance(self.inbox.popleft(), Recalled):
                 self.recalling = False
         return not self.closed
 
@@ -192,16 +192,16 @@ class Child:
         status = process.reap(REAP_WAIT_S)
         if status is None and process.pid:
             self._await_hangup()
-        self._births.let_go(process)
+        self._spawner.release_process(process)
         self.socket.close()
-        self._written.close()
+        self._output_file.close()
         self.output.close()
         if self._folder is not None:
             remove(self._folder)
         if by_itself and status is not None:
             self.killed = status == -signal.SIGKILL
-            if process.greedy:
-                return greedy_in_words(*process.greedy)
+            if process.oom_kill:
+                return greedy_in_words(*process.oom_kill)
             return exit_in_words(status)
         if self.closed and status is None:
             return HOW_IS_UNKNOWN
@@ -217,11 +217,11 @@ class Child:
         still runs when its node has ended, it then kills itself."""
         self.socket.close()
         os.close(self._lifeline)
-        self._written.close()
+        self._output_file.close()
         self.output.close()
         self._process.close()
 
-    def first_words(self) -> str:
+    def startup_output(self) -> str:
         """Return the end of the output that the process wrote before it was ready."""
-        self._written.seek(0)
-        return self._written.read()[-ERROR_BYTES_MAX:].decode("utf-8", "replace").strip()
+        self._output_file.seek(0)
+        return self._output_file.read()[-ERROR_BYTES_MAX:].decode("utf-8", "replace").strip()

@@ -1,6 +1,7 @@
 """Keeps the worker processes that have no attempt at present.
 
-A process belongs to one thread at a time: that of its slot, or while it is idle, that of this module. It is handed over with the pool's lock held.
+A process belongs to one thread at a time: that of its slot, or while it is idle, that of this
+module. It is handed over with the pool's lock held.
 
 A worker process belongs to one job. So changes that a job's functions make in their process (a
 class attribute, an imported module, the decimal context, a signal handler) reach no other job, and
@@ -49,7 +50,7 @@ IDLE_S_MAX = 60.0
 """How long a process waits for its job. The job may be over without this node knowing it."""
 
 REST_S = 0.05
-"""After a clean process was taken, the next one is started this much later. So the job has the
+"""After a spare process was taken, the next one is started this much later. So the job has the
 processors for itself, and a short script is over by then."""
 
 SOON_S = 1.0
@@ -70,42 +71,45 @@ def idle_processes_max(slots: int) -> int:
 
 
 class Reserve:
-    """The worker processes without an attempt. Call methods with the pool's lock held, unless they say otherwise.
+    """The worker processes without an attempt. Call methods with the pool's lock held, unless they
+    say otherwise.
 
     Args:
         lock: the pool's lock.
         slots: how many processes can run attempts at the same time.
-        clean: how many processes to have ready from the start. Later there are as many as were in
+        spares: how many processes to have ready from the start. Later there are as many as were in
             use at the same time.
     """
 
-    def __init__(self, births: Births, lock: threading.Lock, *, slots: int, clean: int) -> None:
-        self._births = births
+    def __init__(self, spawner: Births, lock: threading.Lock, *, slots: int, spares: int) -> None:
+        self._spawner = spawner
         self._changed = threading.Condition(lock)
-        self._arrived = threading.Condition(lock)  # a clean one has come, or will not come
+        self._arrived = threading.Condition(lock)  # a spare one has come, or will not come
         self._slots = slots
-        self._of_jobs_max = idle_processes_max(slots)
-        self._clean: list[Child] = []
-        self._of_jobs: list[Child] = []  # sorted: the longest wait first
-        self._leaving: list[Child] = []
+        self._assigned_max = idle_processes_max(slots)
+        self._spares: list[Child] = []
+        self._assigned: list[Child] = []  # sorted: the longest wait first
+        self._retiring: list[Child] = []
         self._in_use: set[Child] = set()
-        self._clean_wanted = clean
-        self._coming = 0  # clean ones that the thread is about to start
-        self._refill_s = 0.0  # when to start clean ones if some are missing
-        self._taken_s = -math.inf  # when the last clean one was taken
+        self._spares_wanted = spares
+        self._spares_starting = 0  # spare ones that the thread is about to start
+        self._refill_s = 0.0  # when to start spare ones if some are missing
+        self._taken_s = -math.inf  # when the last spare one was taken
         self._closing = False
-        self._thread = threading.Thread(target=self._run, name="map-reduce-reserve", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, name="map-reduce-idle-workers", daemon=True
+        )
         self._thread.start()
 
     def take(self, job: JobKey) -> Child | None:
-        """Take a process for an attempt of this job: one of the job's own, else a clean one, else
-        None. A clean one may still be starting, or have failed to start."""
-        child = self._take_own(job)
-        if child is None and not self._births.has_packages(job.imports):
-            child = self._take_clean(job)
-        if child is not None:
-            self._hand_out(child, job)
-        return child
+        """Take a process for an attempt of this job: one of the job's own, else a spare one, else
+        None. A spare one may still be starting, or have failed to start."""
+        worker = self._take_assigned(job)
+        if worker is None and not self._spawner.has_packages(job.imports):
+            worker = self._take_spare(job)
+        if worker is not None:
+            self._assign(worker, job)
+        return worker
 
     def start(self, job: JobKey) -> Child:
         """Start a process for an attempt of this job, or take one that is being started: another
@@ -115,52 +119,52 @@ class Reserve:
             OSError: the process cannot be started.
         """
         with self._arrived:
-            self._arrived.wait_for(lambda: self._clean or not self._coming)
-            if (child := self.take(job)) is not None:
-                return child
-        self._make_room()
-        child = Child(self._births, job.imports)
+            self._arrived.wait_for(lambda: self._spares or not self._spares_starting)
+            if (worker := self.take(job)) is not None:
+                return worker
+        self._free_memory()
+        worker = Child(self._spawner, job.imports)
         with self._changed:
-            self._hand_out(child, job)
-        return child
+            self._assign(worker, job)
+        return worker
 
-    def give_back(self, child: Child) -> None:
+    def give_back(self, worker: Child) -> None:
         """Take a process back that has no attempt at present. Its job may have more."""
-        if child.is_over:
-            self.discard(child)
+        if worker.job_is_over:
+            self.discard(worker)
             return
-        self.has_ended(child)
-        child.idle_since_s = time.monotonic()
-        self._of_jobs.append(child)
-        if len(self._of_jobs) > self._of_jobs_max:
-            self._leaving.append(self._of_jobs.pop(0))
+        self.has_ended(worker)
+        worker.idle_since_s = time.monotonic()
+        self._assigned.append(worker)
+        if len(self._assigned) > self._assigned_max:
+            self._retiring.append(self._assigned.pop(0))
 
-    def discard(self, child: Child) -> None:
+    def discard(self, worker: Child) -> None:
         """Take a process back that must not be used again."""
-        self.has_ended(child)
-        self._leaving.append(child)
+        self.has_ended(worker)
+        self._retiring.append(worker)
 
-    def has_ended(self, child: Child) -> None:
+    def has_ended(self, worker: Child) -> None:
         """Note that a slot has no process any more."""
         pause_s = REST_S if self._is_full() else BREATH_S
-        self._in_use.discard(child)
+        self._in_use.discard(worker)
         self._refill_s = max(self._refill_s, time.monotonic() + pause_s)
         self._changed.notify()
 
     def expect(self, processes: int) -> None:
         """Prepare for this many processes in use soon."""
-        self._clean_wanted = max(self._clean_wanted, processes)
+        self._spares_wanted = max(self._spares_wanted, processes)
         self._refill_s = 0.0
         self._changed.notify()
 
     def end_job(self, job_id: str) -> None:
         """End the processes of a job that is over. Those in use end when they are given back."""
-        for child in self._in_use:
-            child.is_over = child.is_over or child.is_of(job_id)
-        over = [child for child in self._of_jobs if child.is_of(job_id)]
+        for worker in self._in_use:
+            worker.job_is_over = worker.job_is_over or worker.belongs_to(job_id)
+        over = [worker for worker in self._assigned if worker.belongs_to(job_id)]
         if over:
-            self._of_jobs = [child for child in self._of_jobs if child not in over]
-            self._leaving += over
+            self._assigned = [worker for worker in self._assigned if worker not in over]
+            self._retiring += over
             self._changed.notify()
 
     def close(self) -> None:
@@ -173,39 +177,39 @@ class Reserve:
     def disown(self) -> None:
         """Release the processes in a forked copy of this process. Another thread may have held the
         lock."""
-        for child in (*self._clean, *self._of_jobs, *self._leaving, *self._in_use):
-            child.disown()
+        for worker in (*self._spares, *self._assigned, *self._retiring, *self._in_use):
+            worker.disown()
 
-    def _take_own(self, job: JobKey) -> Child | None:
-        for child in reversed(self._of_jobs):
-            if child.job == job:
-                self._of_jobs.remove(child)
-                if child.is_there():
-                    return child
-                self._has_gone(child)
-                return self._take_own(job)
+    def _take_assigned(self, job: JobKey) -> Child | None:
+        for worker in reversed(self._assigned):
+            if worker.job == job:
+                self._assigned.remove(worker)
+                if worker.is_alive():
+                    return worker
+                self._retire_dead(worker)
+                return self._take_assigned(job)
         return None
 
-    def _take_clean(self, job: JobKey) -> Child | None:
-        while self._clean:
-            child = self._clean.pop(0)  # the one most likely to be ready
-            if not child.is_fresh_for(job):
-                self._leaving.append(child)
-            elif child.is_there() or not child.ready:
-                return child
+    def _take_spare(self, job: JobKey) -> Child | None:
+        while self._spares:
+            worker = self._spares.pop(0)  # the one most likely to be ready
+            if not worker.is_fresh_for(job):
+                self._retiring.append(worker)
+            elif worker.is_alive() or not worker.ready:
+                return worker
             else:
-                self._has_gone(child)
+                self._retire_dead(worker)
         return None
 
-    def _has_gone(self, child: Child) -> None:
-        log.warning("worker process %d ended while it waited for work", child.pid)
-        self._leaving.append(child)
+    def _retire_dead(self, worker: Child) -> None:
+        log.warning("worker process %d ended while it waited for work", worker.pid)
+        self._retiring.append(worker)
 
-    def _hand_out(self, child: Child, job: JobKey) -> None:
-        self._in_use.add(child)
-        self._clean_wanted = max(self._clean_wanted, len(self._in_use))
-        if child.job is None:
-            child.job = job
+    def _assign(self, worker: Child, job: JobKey) -> None:
+        self._in_use.add(worker)
+        self._spares_wanted = max(self._spares_wanted, len(self._in_use))
+        if worker.job is None:
+            worker.job = job
             now_s = time.monotonic()
             rest_s = REST_S if now_s - self._taken_s > SOON_S else 0.0
             self._taken_s, self._refill_s = now_s, now_s + rest_s
@@ -215,58 +219,58 @@ class Reserve:
     def _room(self) -> MemoryRoom:
         return MemoryRoom()
 
-    def _make_room(self) -> None:
+    def _free_memory(self) -> None:
         """While little memory is left, end processes without work: those that wait for their jobs
         first, the longest wait before others. Call without the lock."""
-        while (self._of_jobs or self._clean) and is_crowded(self._room):
+        while (self._assigned or self._spares) and is_crowded(self._room):
             with self._changed:
-                waiting = self._of_jobs or self._clean
-                leaving = waiting[:1]
+                waiting = self._assigned or self._spares
+                retiring = waiting[:1]
                 del waiting[:1]
-            for child in leaving:
-                child.kill()
-                child.end()
+            for worker in retiring:
+                worker.kill()
+                worker.end()
 
-    def _has_rested(self) -> bool:
+    def _has_idled(self) -> bool:
         """Whether a process has waited for its job for a moment. Looking at the memory takes
         longer than a short script has left then."""
-        waiting = self._of_jobs[:1]
+        waiting = self._assigned[:1]
         return bool(waiting) and time.monotonic() - waiting[0].idle_since_s >= CROWDED_LOOK_S
 
     def _run(self) -> None:
         closing = False
         while not closing:
-            if self._has_rested():
-                self._make_room()
+            if self._has_idled():
+                self._free_memory()
             with self._changed:
-                if not (self._closing or self._leaving):
+                if not (self._closing or self._retiring):
                     self._changed.wait(self._pause_s())
                 closing = self._closing
-                leaving = self._take_leaving()
+                retiring = self._take_retiring()
                 if not closing and time.monotonic() >= self._refill_at_s():
-                    self._coming = max(0, self._clean_wanted - len(self._clean))
+                    self._spares_starting = max(0, self._spares_wanted - len(self._spares))
                     self._refill_s = math.inf
             try:
-                for child in leaving:
-                    child.kill()
-                self._start_clean()
+                for worker in retiring:
+                    worker.kill()
+                self._start_spares()
             finally:
                 with self._arrived:
-                    self._coming = 0
+                    self._spares_starting = 0
                     self._arrived.notify_all()
-            for child in leaving:
-                child.end()
+            for worker in retiring:
+                worker.end()
 
     def _pause_s(self) -> float | None:
         """Seconds until there is something to do; None: until another thread notifies this one."""
         until_s = min(self._refill_at_s(), self._idle_until_s())
         pause_s = max(0.0, until_s - time.monotonic())
-        if self._of_jobs:
+        if self._assigned:
             return min(CROWDED_LOOK_S, pause_s)
         return None if pause_s == math.inf else pause_s
 
     def _refill_at_s(self) -> float:
-        """When to start clean processes if some are missing."""
+        """When to start spare processes if some are missing."""
         return math.inf if self._is_full() else self._refill_s
 
     def _is_full(self) -> bool:
@@ -275,27 +279,27 @@ class Reserve:
 
     def _idle_until_s(self) -> float:
         """When the next process will have waited too long for its job."""
-        return self._of_jobs[0].idle_since_s + IDLE_S_MAX if self._of_jobs else math.inf
+        return self._assigned[0].idle_since_s + IDLE_S_MAX if self._assigned else math.inf
 
-    def _take_leaving(self) -> list[Child]:
-        leaving, self._leaving = self._leaving, []
+    def _take_retiring(self) -> list[Child]:
+        retiring, self._retiring = self._retiring, []
         if self._closing:
-            leaving += self._clean + self._of_jobs
-            self._clean, self._of_jobs = [], []
+            retiring += self._spares + self._assigned
+            self._spares, self._assigned = [], []
         while self._idle_until_s() <= time.monotonic():
-            leaving.append(self._of_jobs.pop(0))
-        return leaving
+            retiring.append(self._assigned.pop(0))
+        return retiring
 
-    def _start_clean(self) -> None:
-        while self._coming:
+    def _start_spares(self) -> None:
+        while self._spares_starting:
             if self._in_use and is_crowded(self._room):
                 return
             try:
-                child = Child(self._births)
+                worker = Child(self._spawner)
             except OSError as error:  # an attempt that cannot start one reports it
                 log.info("no spare worker process could be started: %s", error)
                 return
             with self._arrived:
-                self._clean.append(child)
-                self._coming -= 1
+                self._spares.append(worker)
+                self._spares_starting -= 1
                 self._arrived.notify_all()

@@ -21,7 +21,7 @@ class Interpreter:
     """
 
     def __init__(self, launch: Launch, connection: int, lifeline: int, errors: Any) -> None:
-        self.greedy: tuple[int, ...] = ()
+        self.oom_kill: tuple[int, ...] = ()
         self._reaping = threading.Lock()
         self._origin = inherited()
         self._popen = start_interpreter(
@@ -66,8 +66,8 @@ class Interpreter:
             if self._popen.returncode is None:
                 signal_group(self.pid, number)
 
-    def end_for_memory(self, used_mb: int, limit_mb: int) -> None:
-        self.greedy = used_mb, limit_mb
+    def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
+        self.oom_kill = used_mb, limit_mb
         self.kill()
 
     def reap(self, within_s: float) -> int | None:

@@ -1,4 +1,5 @@
-"""Reads the printed lines of a worker process from the files that ``workers/capture.py`` describes."""
+"""Reads the printed lines of a worker process from the files that ``workers/capture.py``
+describes."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ class _Stream:
             self.position += len(data)
             yield data
         if self.position - self._freed > FREED_BYTES:
-            _free(self.file, self.position)
+            _punch_hole(self.file, self.position)
             self._freed = self.position
 
 
@@ -96,24 +97,24 @@ class OutputReader:
         return [self._stderr] if self._stdout is None else [self._stderr, self._stdout]
 
     def _read(self, order: StartAttempt, upto: int, last: bool) -> Iterator[WrittenLine]:
-        held = b""  # can be the beginning of a mark
+        pending = b""  # can be the beginning of a mark
         for chunk in self._stderr.chunks(upto):
-            data, start = held + chunk, 0
+            data, start = pending + chunk, 0
             for mark in MARK_PATTERN.finditer(data):
                 yield from self._split(self._stderr, data[start : mark.start()], order)
                 yield from self._read_stdout(int.from_bytes(mark[2], "big"), order)
                 if mark[1] != ORDER:
-                    yield from self._complete(order)
+                    yield from self._flush_incomplete(order)
                     self._loading = mark[1] == LOADS
                 start = mark.end()
             end = max(start, len(data) - MARK_BYTES + 1)
             yield from self._split(self._stderr, data[start:end], order)
-            held = data[end:]
-        yield from self._split(self._stderr, held, order)
+            pending = data[end:]
+        yield from self._split(self._stderr, pending, order)
         if upto == EVERYTHING:
             yield from self._read_stdout(EVERYTHING, order)
         if last:
-            yield from self._complete(order)
+            yield from self._flush_incomplete(order)
 
     def _read_stdout(self, end: int, order: StartAttempt) -> Iterator[WrittenLine]:
         if self._stdout is not None:
@@ -129,7 +130,7 @@ class OutputReader:
         if len(stream.incomplete) > LINE_BYTES_MAX:
             yield self._take_line(stream, order)
 
-    def _complete(self, order: StartAttempt) -> Iterator[WrittenLine]:
+    def _flush_incomplete(self, order: StartAttempt) -> Iterator[WrittenLine]:
         """Yield incomplete lines, and count places from 0 again."""
         for stream in self._streams():
             if stream.incomplete:
@@ -139,7 +140,7 @@ class OutputReader:
     def _take_line(self, stream: _Stream, order: StartAttempt) -> WrittenLine:
         raw = bytes(stream.incomplete)
         stream.incomplete.clear()
-        text = _decoded(_visible(raw))
+        text = _decode(_visible_part(raw))
         place, self._place = self._place, self._place + 1
         attempt = order.attempt
         phase = "whole" if isinstance(order.work, WholeWork) else attempt.phase
@@ -156,7 +157,7 @@ class OutputReader:
         )
 
 
-def _free(file: int, upto: int) -> None:
+def _punch_hole(file: int, upto: int) -> None:
     """Free the disk space of the file's beginning. Its length and all positions stay the same. If
     the system cannot do this, the space is freed when the process is replaced."""
     import ctypes  # late: worker processes do not need it
@@ -166,7 +167,7 @@ def _free(file: int, upto: int) -> None:
         fallocate(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(upto))
 
 
-def _decoded(line: bytes) -> str:
+def _decode(line: bytes) -> str:
     """The text of a line, with escapes for bytes that are not UTF-8."""
     try:
         return line.decode()
@@ -174,6 +175,6 @@ def _decoded(line: bytes) -> str:
         return line.decode("utf-8", "surrogateescape").encode("utf-8", "backslashreplace").decode()
 
 
-def _visible(line: bytes) -> bytes:
+def _visible_part(line: bytes) -> bytes:
     """The part of a line that a terminal finally shows: progress bars overwrite themselves."""
     return line.rstrip(b"\r\n").rpartition(b"\r")[2]

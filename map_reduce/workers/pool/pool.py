@@ -7,7 +7,8 @@ Parts::
                              │   └── takes it, gives it back ──▶ idle workers
                              └──▶ ended(outcome, path)
 
-A worker process belongs to one job, from its first attempt to its end. Spare processes stand ready for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
+A worker process belongs to one job, from its first attempt to its end. Spare processes stand ready
+for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
 
 A client that submits a job waits for the check of its functions and for its sample. These have
 their own slots, so they begin at once even if other jobs' tasks run for hours.
@@ -48,7 +49,7 @@ class ProcessWorkerPool:
 
     Args:
         slots: how many attempts run at the same time.
-        births: starts the processes; the pool closes it. Attempts' files are in the scratch folder
+        spawner: starts the processes; the pool closes it. Attempts' files are in the scratch folder
             of its launch, and are deleted at close unless they were handed over.
         tasks_per_worker_max: a process is replaced after this many attempts.
         warm: how many processes to start now; the others start when there is work.
@@ -57,7 +58,7 @@ class ProcessWorkerPool:
     def __init__(
         self,
         slots: int,
-        births: Births,
+        spawner: Births,
         *,
         tasks_per_worker_max: int,
         warm: int = 1,
@@ -67,71 +68,72 @@ class ProcessWorkerPool:
         self._unreported: set[Assignment] = set()
         self._numbers = itertools.count()
         self._closed = False
-        self._births = births
+        self._spawner = spawner
         self._attempts_max = tasks_per_worker_max
-        self._reserve = Reserve(births, self._lock, slots=slots, clean=warm)
-        self._tasks = _Line("slot", slots)
-        self._checks = _Line("check", CHECKS_MAX)
-        os.register_at_fork(after_in_child=_forgetful(self))
+        self._idle = Reserve(spawner, self._lock, slots=slots, spares=warm)
+        self._tasks = _SlotGroup("slot", slots)
+        self._checks = _SlotGroup("check", CHECKS_MAX)
+        os.register_at_fork(after_in_child=_disown_after_fork(self))
 
     def submit(self, task: Assignment) -> None:
-        """Run an attempt when a slot is free; see :class:`map_reduce.workers.protocol.WorkerPool`."""
+        """Run an attempt when a slot is free; see
+        :class:`map_reduce.workers.protocol.WorkerPool`."""
         with self._lock:
             if self._closed:
                 raise Refused("the node is stopping and accepts no more tasks")
             task.number = next(self._numbers)
             self._unreported.add(task)
-            line = self._line_of(task)
-            if not self._give(line, task):
-                line.queue.put(task)
+            group = self._group_for(task)
+            if not self._assign_slot(group, task):
+                group.queue.put(task)
 
-    def _line_of(self, task: Assignment) -> _Line:
+    def _group_for(self, task: Assignment) -> _SlotGroup:
         return self._checks if task.is_check else self._tasks
 
-    def _give(self, line: _Line, task: Assignment) -> bool:
+    def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
         """Give the attempt to a free slot, if there is one. Call with the lock held."""
-        slot = next((slot for slot in line.slots if slot.task is None), None)
+        slot = next((slot for slot in group.slots if slot.task is None), None)
         if slot is None:
-            if len(line.slots) == line.slots_max:
+            if len(group.slots) == group.slots_max:
                 return False
-            slot = self._open_slot(line)
-        line.queue.begin(task)
+            slot = self._open_slot(group)
+        group.queue.begin(task)
         slot.task = task
-        slot.ring()
+        slot.wake()
         return True
 
-    def _open_slot(self, line: _Line) -> Slot:
+    def _open_slot(self, group: _SlotGroup) -> Slot:
         """Open a new slot. Call with the lock held."""
         slot = Slot(
-            f"map-reduce-{line.name}-{len(line.slots)}",
-            self._births.launch,
-            self._reserve,
+            f"map-reduce-{group.name}-{len(group.slots)}",
+            self._spawner.launch,
+            self._idle,
             lock=self._lock,
-            queue=line.queue,
+            queue=group.queue,
             gave_back=self._gave_back,
             wrote=self._wrote,
             finished=self._finished,
-            again=self._again,
+            requeue=self._requeue,
             attempts_max=self._attempts_max,
-            plenty=line.slots_max,
+            backlog_min=group.slots_max,
         )
-        line.slots.append(slot)
+        group.slots.append(slot)
         slot.start()
         return slot
 
-    def _again(self, task: Assignment) -> None:
+    def _requeue(self, task: Assignment) -> None:
         """Take back an attempt that a slot was to run next. Call with the lock held."""
-        line = self._line_of(task)
+        group = self._group_for(task)
         if task.stopped or self._closed:
-            line.queue.forget(task)
-        elif not self._give(line, task):
-            line.queue.put_back(task)
+            group.queue.forget(task)
+        elif not self._assign_slot(group, task):
+            group.queue.put_back(task)
 
     def expect(self) -> None:
         """Start the missing processes: there will be work for every slot soon."""
         with self._lock:
             if not self._closed:
-                self._reserve.expect(self.slots)
+                self._idle.expect(self.slots)
 
     def stop(self, job_id: str, *further: str | int) -> None:
         """End matching attempts. Does not wait for callbacks that are running.
@@ -143,13 +145,13 @@ class ProcessWorkerPool:
                 if matches(candidate.order.attempt, job_id, *further):
                     candidate.stopped = True
             self._unreported = {task for task in self._unreported if not task.stopped}
-            for line in (self._tasks, self._checks):
-                line.queue.drop(lambda candidate: candidate.stopped)
-                for slot in line.slots:
+            for group in (self._tasks, self._checks):
+                group.queue.drop(lambda candidate: candidate.stopped)
+                for slot in group.slots:
                     if not slot.closing and slot.task is not None:
-                        slot.ring()
+                        slot.wake()
             if not further:
-                self._reserve.end_job(job_id)
+                self._idle.end_job(job_id)
 
     def running(self) -> tuple[Running, ...]:
         """The tasks' attempts in slots, with their last reported progress."""
@@ -183,23 +185,23 @@ class ProcessWorkerPool:
             slots = (*self._tasks.slots, *self._checks.slots)
             if first:
                 self._unreported.clear()
-                for line in (self._tasks, self._checks):
-                    line.queue.drop(lambda candidate: True)
+                for group in (self._tasks, self._checks):
+                    group.queue.drop(lambda candidate: True)
                 for slot in slots:
                     slot.closing = True
-                    slot.ring()
+                    slot.wake()
         deadline_s = time.monotonic() + JOIN_WAIT_S
         ended = [slot.join(max(0.0, deadline_s - time.monotonic())) for slot in slots]
-        self._reserve.close()
-        self._births.close()
+        self._idle.close()
+        self._spawner.close()
         if not all(ended):
             raise RuntimeError("a worker process could not be stopped: it hangs in the kernel")
 
     def disown(self) -> None:
         """Release the worker processes in a forked copy of this process."""
         self._closed = True
-        self._reserve.disown()
-        self._births.disown()
+        self._idle.disown()
+        self._spawner.disown()
 
     def _gave_back(self, task: Assignment, rest: Rest) -> None:
         """Called by a slot's thread, without its lock."""
@@ -215,7 +217,7 @@ class ProcessWorkerPool:
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
-    def _finished(self, task: Assignment, outcome: Outcome | None, made: Made) -> None:
+    def _finished(self, task: Assignment, outcome: Outcome | None, output: Made) -> None:
         """Called by a slot's thread, without its lock."""
         if outcome is None:
             return
@@ -223,16 +225,16 @@ class ProcessWorkerPool:
             wanted = task in self._unreported
             self._unreported.discard(task)
         if not wanted:
-            if isinstance(made, Path):
-                made.unlink(missing_ok=True)
+            if isinstance(output, Path):
+                output.unlink(missing_ok=True)
             return
         try:
-            task.ended(outcome, made)
+            task.ended(outcome, output)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
 
-class _Line:
+class _SlotGroup:
     """Slots, and the attempts that wait for them. Guarded by the pool's lock."""
 
     def __init__(self, name: str, slots_max: int) -> None:
@@ -248,7 +250,7 @@ class _Line:
         return running + len(self.queue)
 
 
-def _forgetful(pool: ProcessWorkerPool) -> Callable[[], None]:
+def _disown_after_fork(pool: ProcessWorkerPool) -> Callable[[], None]:
     """A function that every fork of this process must call first, such as one by multiprocessing.
 
     It closes the fork's copies of the pipes and sockets to the worker processes. They must see this
@@ -256,9 +258,9 @@ def _forgetful(pool: ProcessWorkerPool) -> Callable[[], None]:
     """
     weak = weakref.ref(pool)
 
-    def forget() -> None:
+    def disown() -> None:
         forked = weak()
         if forked is not None:
             forked.disown()
 
-    return forget
+    return disown

@@ -1,9 +1,10 @@
 """Supervises one attempt after another in a worker process.
 
-Only a slot's thread uses the process that it feeds: it enforces deadlines, kills the process and reaps it. Other threads leave messages under the pool's
-lock and write to the slot's wake-up pipe, which its thread polls together with the process's socket.
-So there are no races about process numbers, and the thread waits for everything in one place:
-messages or the end of a process, a deadline, a new attempt, a stop, the end of the pool.
+Only a slot's thread uses the process that it feeds: it enforces deadlines, kills the process and
+reaps it. Other threads leave messages under the pool's lock and write to the slot's wake-up pipe,
+which its thread polls together with the process's socket. So there are no races about process ids,
+and the thread waits for everything in one place: messages or the end of a process, a deadline, a
+new attempt, a stop, the end of the pool.
 
 While attempts are short and many wait, a process gets the next attempt before the current one ends.
 It gets only one, and the pool can take it back, so no attempt waits behind a long one.
@@ -58,24 +59,24 @@ class Doorbell:
     """A pipe that wakes a thread from its poll. :meth:`wake` never waits."""
 
     def __init__(self) -> None:
-        self._hear, self._ring = os.pipe()
-        os.set_blocking(self._hear, False)
-        os.set_blocking(self._ring, False)
+        self._read_end, self._write_end = os.pipe()
+        os.set_blocking(self._read_end, False)
+        os.set_blocking(self._write_end, False)
 
     def fileno(self) -> int:
-        return self._hear
+        return self._read_end
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         with contextlib.suppress(BlockingIOError):  # full: the thread will wake anyway
-            os.write(self._ring, b"!")
+            os.write(self._write_end, b"!")
 
     def clear(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            os.read(self._hear, 1 << 16)
+            os.read(self._read_end, 1 << 16)
 
     def close(self) -> None:
-        os.close(self._hear)
-        os.close(self._ring)
+        os.close(self._read_end)
+        os.close(self._write_end)
 
 
 log = Log(__name__)
@@ -111,41 +112,41 @@ class Slot:
     The pool's lock guards the public attributes. Only the slot's thread uses the others.
 
     Args:
-        plenty: how many attempts must wait before one is sent ahead.
-        again: called with the lock held, for a task that has to wait again.
+        backlog_min: how many attempts must wait before one is sent ahead.
+        requeue: called with the lock held, for a task that has to wait again.
     """
 
     def __init__(
         self,
         name: str,
         launch: Launch,
-        reserve: Reserve,
+        idle: Reserve,
         *,
         lock: threading.Lock,
         queue: FairQueue,
         gave_back: Callable[[Assignment, Rest], None],
         wrote: Callable[[Assignment, Sequence[WrittenLine]], None],
         finished: Finished,
-        again: Callable[[Assignment], None],
+        requeue: Callable[[Assignment], None],
         attempts_max: int,
-        plenty: int,
+        backlog_min: int,
     ) -> None:
         self.task: Assignment | None = None
         self.ahead: Assignment | None = None  # the next task, if the process already has it
         self.closing = False
         self._launch = launch
-        self._reserve = reserve
+        self._idle = idle
         self._lock = lock
         self._queue = queue
         self._gave_back = gave_back
         self._wrote = wrote
         self._finished = finished
-        self._again = again
+        self._requeue = requeue
         self._attempts_max = attempts_max
-        self._plenty = plenty
-        self._told: Assignment | None = None  # the attempt that the process got ahead
-        self._doorbell = Doorbell()
-        self._child: Child | None = None
+        self._backlog_min = backlog_min
+        self._sent_ahead: Assignment | None = None  # the attempt that the process got ahead
+        self._wakeup = Doorbell()
+        self._worker: Child | None = None
         self._polled: tuple[Child | None, bool] = (None, False)  # and whether it gets data
         self._poller = self._poller_for(None)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -153,9 +154,9 @@ class Slot:
     def start(self) -> None:
         self._thread.start()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Make the thread check for new messages. Call with the lock held."""
-        self._doorbell.ring()
+        self._wakeup.wake()
 
     def join(self, within_s: float) -> bool:
         """Wait for the thread to end after ``closing``. False if it has not ended in time."""
@@ -167,10 +168,10 @@ class Slot:
             while self._step():
                 pass
         finally:
-            self._end_child()
+            self._end_worker()
             with self._lock:
                 self.closing = True
-                self._doorbell.close()
+                self._wakeup.close()
 
     def _step(self) -> bool:
         """Do the next piece of work, or wait for it. Returns False when the pool closes."""
@@ -181,7 +182,7 @@ class Slot:
         if task is None:
             self._wait(None)
             return True
-        outcome, made = self._attempt(task)
+        outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _with_last_lines(outcome, task)
         with self._lock:
@@ -192,90 +193,90 @@ class Slot:
             else:
                 self._queue.begin(self.task)
             if self.task is None or self.task.job != task.job:
-                self._give_back()
-        self._finished(task, outcome, made)
+                self._release_worker()
+        self._finished(task, outcome, output)
         return True
 
     def _attempt(self, task: Assignment) -> tuple[Outcome | None, Made]:
         """Run the task and return its outcome, or None if it was stopped or the pool closes."""
         try:
-            if task is self._told:
-                self._told = None
+            if task is self._sent_ahead:
+                self._sent_ahead = None
                 if self._is_unwanted(task):  # its wake-up may have been cleared before
-                    self._end_child()
+                    self._end_worker()
                     return None, None
             else:
-                failed = self._make_ready(task)
+                failed = self._acquire_worker(task)
                 if failed is not None or self._is_unwanted(task):
                     return failed, None
-                self._tell(task)
+                self._send_run(task)
             return self._supervise(task)
         except Exception as error:  # noqa: BLE001  the attempt needs an outcome
-            self._end_child()
+            self._end_worker()
             return crashes.escaped(error, task.order.attempt, self._launch.node), None
 
-    def _tell(self, task: Assignment) -> None:
+    def _send_run(self, task: Assignment) -> None:
         """Send the task to the process, which is ready, to run now or next."""
-        assert self._child is not None
-        folder = self._child.folder_for(task)
-        self._child.send(Run(task.number, task.order, task.local, folder))
+        assert self._worker is not None
+        folder = self._worker.folder_for(task)
+        self._worker.send(Run(task.number, task.order, task.local, folder))
 
-    def _look_ahead(self, present: Assignment) -> None:
+    def _send_ahead(self, current: Assignment) -> None:
         """Send the next attempt to the process ahead, if that is useful."""
-        child = self._child
-        if child is None or child.job is None or present.is_last:
+        worker = self._worker
+        if worker is None or worker.job is None or current.is_last:
             return
-        if not child.brisk or child.attempts >= self._attempts_max:
+        if not worker.was_fast or worker.attempts >= self._attempts_max:
             return
         with self._lock:
-            if self.closing or len(self._queue) < self._plenty:
+            if self.closing or len(self._queue) < self._backlog_min:
                 return
-            self.ahead = ahead = self._queue.take_ahead(child.job)
+            self.ahead = ahead = self._queue.take_ahead(worker.job)
         if ahead is None:
             return
         try:
-            self._tell(ahead)
+            self._send_run(ahead)
         except ProtocolError:  # reported when it is the attempt's turn
             with self._lock:
                 self.ahead = None
-                self._again(ahead)
+                self._requeue(ahead)
         else:
-            self._told = ahead
+            self._sent_ahead = ahead
 
     def _recall(self, is_long: bool) -> None:
         """Ask the process to give back the next attempt if it has to wait or is unwanted."""
-        if self._told is None or self._child is None or self._child.recalling:
+        if self._sent_ahead is None or self._worker is None or self._worker.recalling:
             return
-        if is_long or self._is_unwanted(self._told):
-            self._child.send(Recall(self._told.number))
+        if is_long or self._is_unwanted(self._sent_ahead):
+            self._worker.send(Recall(self._sent_ahead.number))
 
-    def _hear_answer(self, answer: Recalled, task: Assignment) -> bool:
+    def _handle_recalled(self, answer: Recalled, task: Assignment) -> bool:
         """Handle the answer to a recall. Returns whether the current attempt was given back: the
         previous one ended while the question was under way."""
-        assert self._child is not None
-        self._child.recalling = False
-        if (ahead := self._told) is None:
+        assert self._worker is not None
+        self._worker.recalling = False
+        if (ahead := self._sent_ahead) is None:
             return answer.given_back and answer.number == task.number
         if answer.given_back:
-            self._told = None
+            self._sent_ahead = None
             with self._lock:
                 self.ahead = None
-                self._again(ahead)
+                self._requeue(ahead)
         return False
 
     def _supervise(self, task: Assignment) -> tuple[Outcome | None, Made]:
         """Supervise a task that the process has got, until it ends."""
-        child = self._child
-        assert child is not None
-        folder = child.folder_for(task)
-        child.attempts += 1
+        worker = self._worker
+        assert worker is not None
+        folder = worker.folder_for(task)
+        worker.attempts += 1
         began_s = time.monotonic()
         deadline_s = began_s + task.order.timeout_s
-        if not child.recalling:
-            self._look_ahead(task)
+        if not worker.recalling:
+            self._send_ahead(task)
         while True:
             until_s = deadline_s
-            if self._told is not None and not child.recalling:
+            if self._sent_ahead is not None and not worker.recalling:
                 until_s = min(deadline_s, began_s + LONG_S)
             message = self._next_message(until_s - time.monotonic())
             if isinstance(message, Ended):
@@ -285,12 +286,12 @@ class Slot:
                         f"{task.number}"
                     )
                 self._read_output(task, message.written, last=True)
-                child.brisk = time.monotonic() - began_s < BRISK_S
-                made = self._deliver(task, message, folder)
+                worker.was_fast = time.monotonic() - began_s < BRISK_S
+                output = self._deliver(task, message, folder)
                 if task.order.careful:
                     note_in(folder, task.number).unlink(missing_ok=True)
                 self._recycle_after(task, message)
-                return message.outcome, made
+                return message.outcome, output
             if isinstance(message, Report):
                 if message.number == task.number:
                     self._read_output(task, message.written)
@@ -300,40 +301,42 @@ class Slot:
                 if message.number == task.number:
                     self._gave_back(task, message.rest)
             elif isinstance(message, Recalled):
-                is_late = self._told is None
-                if self._hear_answer(message, task):
+                is_late = self._sent_ahead is None
+                if self._handle_recalled(message, task):
                     if self._is_unwanted(task):
                         return None, None
-                    self._tell(task)
+                    self._send_run(task)
                     began_s = time.monotonic()
                     deadline_s = began_s + task.order.timeout_s
                 if is_late and time.monotonic() - began_s < LONG_S:
-                    self._look_ahead(task)
-            if child.said:
+                    self._send_ahead(task)
+            if worker.inbox:
                 continue
             self._recall(is_long=time.monotonic() - began_s >= LONG_S)
             if self._is_unwanted(task):
-                child.kill()
+                worker.kill()
                 self._read_output(task, EVERYTHING, last=True)
-                self._end_child()
+                self._end_worker()
                 return None, None
-            if child.closed:
-                place = _place(task, folder)
+            if worker.closed:
+                position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
-                how = self._end_child()
-                return crashes.died(task.order, self._launch.node, how, child.killed, place), None
+                how = self._end_worker()
+                return crashes.died(
+                    task.order, self._launch.node, how, worker.killed, position
+                ), None
             if time.monotonic() >= deadline_s:
-                place = _place(task, folder)
+                position = _last_position(task, folder)
                 now_s = time.monotonic()
-                child.kill()  # or reading might never catch up with its output
+                worker.kill()  # or reading might never catch up with its output
                 self._read_output(task, EVERYTHING, last=True)
-                self._end_child()
-                return crashes.timed_out(task.order, self._launch.node, place, now_s), None
+                self._end_worker()
+                return crashes.timed_out(task.order, self._launch.node, position, now_s), None
 
     def _read_output(self, task: Assignment, upto: int, *, last: bool = False) -> None:
         """Pass on what user code has printed in this attempt."""
-        assert self._child is not None
-        for lines in self._child.output.lines(task.order, upto, last=last):
+        assert self._worker is not None
+        for lines in self._worker.output.lines(task.order, upto, last=last):
             task.last_lines.extend(line.text for line in lines)
             self._wrote(task, lines)
 
@@ -367,94 +370,94 @@ class Slot:
 
     def _next_message(self, timeout_s: float) -> FromWorker | None:
         """The next message of the process, or None if something else happened or time is over."""
-        assert self._child is not None
-        if not self._child.said:
+        assert self._worker is not None
+        if not self._worker.inbox:
             self._wait(timeout_s)
-        return self._child.said.popleft() if self._child.said else None
+        return self._worker.inbox.popleft() if self._worker.inbox else None
 
     def _wait(self, timeout_s: float | None) -> None:
         """Wait until the slot is woken, the process sends or ends, or the time is over."""
-        child = self._child
-        heard = child if child is not None and not child.closed else None
-        wanted = heard, heard is not None and heard.sending
+        worker = self._worker
+        watched = worker if worker is not None and not worker.closed else None
+        wanted = watched, watched is not None and watched.sending
         if wanted != self._polled:
-            self._polled, self._poller = wanted, self._poller_for(heard)
-        ready = dict(self._poller.poll(None if timeout_s is None else _milliseconds(timeout_s)))
-        if ready.pop(self._doorbell.fileno(), 0):
-            self._doorbell.clear()
-        if child is not None and ready:
-            child.pump()
+            self._polled, self._poller = wanted, self._poller_for(watched)
+        ready = dict(self._poller.poll(None if timeout_s is None else _poll_timeout_ms(timeout_s)))
+        if ready.pop(self._wakeup.fileno(), 0):
+            self._wakeup.clear()
+        if worker is not None and ready:
+            worker.pump()
 
-    def _poller_for(self, child: Child | None) -> select.poll:
+    def _poller_for(self, worker: Child | None) -> select.poll:
         poller = select.poll()
-        poller.register(self._doorbell, select.POLLIN)
-        if child is not None:
-            writing = select.POLLOUT if child.sending else 0
-            poller.register(child.socket, select.POLLIN | writing)
+        poller.register(self._wakeup, select.POLLIN)
+        if worker is not None:
+            writing = select.POLLOUT if worker.sending else 0
+            poller.register(worker.socket, select.POLLIN | writing)
         return poller
 
-    def _make_ready(self, task: Assignment) -> Failed | None:
+    def _acquire_worker(self, task: Assignment) -> Failed | None:
         """Get a process that can run the attempt. Returns a failure if none starts."""
         why = ""
         for _ in range(START_TRIES):
             try:
-                child = self._child or self._take_child(task)
+                worker = self._worker or self._take_worker(task)
             except OSError as error:
                 why = str(error)
                 continue
-            wait_s = IMPORT_WAIT_S if child.awaits_packages else START_WAIT_S
+            wait_s = IMPORT_WAIT_S if worker.awaits_packages else START_WAIT_S
             deadline_s = time.monotonic() + wait_s
-            while not (child.ready or child.closed or time.monotonic() >= deadline_s):
+            while not (worker.ready or worker.closed or time.monotonic() >= deadline_s):
                 if self._is_unwanted(task):
                     return None
                 self._wait(deadline_s - time.monotonic())
-            if child.ready and not child.closed:
+            if worker.ready and not worker.closed:
                 return None
-            late = "" if child.closed else f"it was not ready within {wait_s:g} s; "
-            why = late + child.first_words()
-            why += f" ({self._end_child()})"
+            late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "
+            why = late + worker.startup_output()
+            why += f" ({self._end_worker()})"
         return crashes.not_started(task.order, self._launch.node, START_TRIES, why)
 
     @property
     def pid(self) -> int | None:
         """The number of its process, or None if it has none now."""
-        child = self._child
-        return None if child is None else child.pid
+        worker = self._worker
+        return None if worker is None else worker.pid
 
-    def _take_child(self, task: Assignment) -> Child:
+    def _take_worker(self, task: Assignment) -> Child:
         with self._lock:
-            self._child = self._reserve.take(task.job)
-        if self._child is None:
-            self._child = self._reserve.start(task.job)
-        return self._child
+            self._worker = self._idle.take(task.job)
+        if self._worker is None:
+            self._worker = self._idle.start(task.job)
+        return self._worker
 
-    def _give_back(self) -> None:
-        """Return the process to the idle workers: there is no attempt for it here, but its job may have
-        more. Call with the lock held."""
-        if self._child is not None:
-            self._reserve.give_back(self._child)
-            self._child = None
+    def _release_worker(self) -> None:
+        """Return the process to the idle workers: there is no attempt for it here, but its job may
+        have more. Call with the lock held."""
+        if self._worker is not None:
+            self._idle.give_back(self._worker)
+            self._worker = None
 
-    def _end_child(self) -> str:
+    def _end_worker(self) -> str:
         """Kill and reap the process, if there is one. Returns how it has ended, in words."""
-        if self._child is None:
+        if self._worker is None:
             return ""
-        child, self._child, self._told = self._child, None, None
-        how = child.end()
+        worker, self._worker, self._sent_ahead = self._worker, None, None
+        how = worker.end()
         with self._lock:
-            self._reserve.has_ended(child)
+            self._idle.has_ended(worker)
         return how
 
     def _recycle_after(self, task: Assignment, last: Ended) -> None:
         """Discard the process if the ended attempt must be its last."""
-        assert self._child is not None
+        assert self._worker is not None
         if last.recycle:
-            log.info("worker process %d is replaced: %s", self._child.pid, last.recycle)
-        worn = self._child.attempts >= self._attempts_max or self._child.output.is_long
-        if last.recycle or worn or task.is_last:
+            log.info("worker process %d is replaced: %s", self._worker.pid, last.recycle)
+        is_worn_out = self._worker.attempts >= self._attempts_max or self._worker.output.is_long
+        if last.recycle or is_worn_out or task.is_last:
             with self._lock:
-                self._reserve.discard(self._child)
-            self._child = self._told = None
+                self._idle.discard(self._worker)
+            self._worker = self._sent_ahead = None
 
 
 def _with_last_lines(failed: Failed, task: Assignment) -> Failed:
@@ -463,11 +466,11 @@ def _with_last_lines(failed: Failed, task: Assignment) -> Failed:
     return msgspec.structs.replace(failed, failure=failure)
 
 
-def _milliseconds(timeout_s: float) -> int:
+def _poll_timeout_ms(timeout_s: float) -> int:
     """Convert a time for poll: rounded up, and at most a day, since its range is limited."""
     return math.ceil(1000 * min(max(timeout_s, 0.0), 86400.0))
 
 
-def _place(task: Assignment, folder: Path) -> crashes.AttemptPosition:
+def _last_position(task: Assignment, folder: Path) -> crashes.AttemptPosition:
     noted = trace_file.Noted.parse(trace_file.read_note(note_in(folder, task.number)))
     return crashes.AttemptPosition(noted, task.current, task.records)

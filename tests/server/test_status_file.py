@@ -63,7 +63,7 @@ def files(folder: Path) -> list[str]:
     return [path.name for path in folder.iterdir() if path.name != LOOKED_AT]
 
 
-def test_nothing_is_written_where_nobody_looks(tmp_path: Path) -> None:
+def test_nothing_is_written_without_a_dashboard(tmp_path: Path) -> None:
     showing = Showing(answer, printed(), lambda: tmp_path)
     showing.step()
     assert files(tmp_path) == []
@@ -111,7 +111,7 @@ def test_a_missing_home_folder_is_looked_up_only_once() -> None:
     assert len(tries) == 1
 
 
-def test_the_page_has_the_jobs_of_scripts_without_a_cluster(
+def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
@@ -136,7 +136,7 @@ def test_the_page_has_the_jobs_of_scripts_without_a_cluster(
         shown.answer("secrets")
 
 
-def test_the_command_is_told_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_is_reported_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.setattr(main, "__spec__", None)
     monkeypatch.setattr(sys, "argv", ["my jobs.py", "it's"])
@@ -153,7 +153,7 @@ def test_the_command_is_told_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch
     assert command_here() == ""
 
 
-def test_a_short_script_leaves_a_description_for_an_open_page(
+def test_a_short_script_leaves_a_description_for_an_open_dashboard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -37,7 +37,7 @@ from map_reduce.workers.protocol import JobKey
 pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
 
 
-def test_from_the_third_job_on_they_come_from_the_template(scratch: Path) -> None:
+def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:
     drawn: list[Any] = []
     was_ahead: list[bool] = []
 
@@ -46,7 +46,7 @@ def test_from_the_third_job_on_they_come_from_the_template(scratch: Path) -> Non
             yield "is ahead", "_multiarray_umath" in maps.read()
         yield "drawn", (float(numpy.random.random()), random.random())
 
-    with process_pool(scratch, of_script=True) as pool:
+    with process_pool(scratch, in_script=True) as pool:
 
         def is_ahead_twice() -> bool:
             job = f"job {len(drawn)}"
@@ -116,7 +116,7 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
         with open(f"/proc/{os.getppid()}/maps") as maps:
             yield "is ahead", "_multiarray_umath" in maps.read()
 
-    with process_pool(scratch, slots=2, of_script=True) as pool:
+    with process_pool(scratch, slots=2, in_script=True) as pool:
         for package, is_ahead in ((b"numpy", True), (b"lively", False), (b"", False)):
             functions = msgspec.structs.replace(functions_of(about), imports=package)
             ends = [
@@ -145,16 +145,18 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         def end(self) -> None:
             pass
 
-    monkeypatch.setattr(forkserver_client, "Template", Recorded)
-    births = spawner.Births(Launch("", 0, scratch), of_script=True)
+    monkeypatch.setattr(spawner, "Template", Recorded)
+    worker_spawner = spawner.Births(Launch("", 0, scratch), in_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
-        births.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
-        births._with_packages(b"")
-    template: Any = births._with_packages(b"")
-    assert template.packages == ["numpy", "pytest"]
+        worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
+        worker_spawner._preloaded_server(b"")
+    fork_server: Any = worker_spawner._preloaded_server(b"")
+    assert fork_server.packages == ["numpy", "pytest"]
 
 
-def test_a_job_whose_modules_hide_others_teaches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_whose_modules_hide_others_causes_no_preloading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rebuild.HERE, "files", {"mine": "/home/a/mine.py"})
     known = [*sys.modules].index("numpy")
     assert "numpy" in arrival.imported(known)[0]
@@ -176,14 +178,14 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
     def name(index: int, item: Any) -> Any:
         yield lively.__name__, os.getppid()
 
-    with process_pool(scratch, of_script=True) as pool:
+    with process_pool(scratch, in_script=True) as pool:
         jobs = iter(range(1000))
 
         def is_refused() -> bool:
             job = f"job {next(jobs)}"
             assert [*run(pool, name, [0], job_id=job)] == ["lively"]
             pool.stop(job)
-            ahead = pool._births._ahead.get(b"")
+            ahead = pool._spawner._preloads.get(b"")
             return ahead is not None and not ahead.is_possible
 
         wait_for(is_refused)

@@ -33,21 +33,21 @@ class Worker:
 
     def __init__(self, pid: int, most_bytes: float = math.inf) -> None:
         self.pid = pid
-        self.greedy: tuple[int, ...] = ()
+        self.oom_kill: tuple[int, ...] = ()
         self.used_bytes = 0.0
         self.most_bytes = most_bytes
         self.ends_s = math.inf
         self.is_stopped = False
 
-    def end_for_memory(self, used_mb: int, limit_mb: int) -> None:
-        self.greedy = used_mb, limit_mb
+    def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
+        self.oom_kill = used_mb, limit_mb
 
     def signal(self, number: int) -> None:
         self.is_stopped = number == signal.SIGSTOP
 
 
 class Crowd(MemoryRoom, OneProcessor):
-    """Such workers, each replaced as it ends, in a container on a busy machine: the warden looks
+    """Such workers, each replaced as it ends, in a container on a busy machine: the guard looks
     late, but not if all share its processor."""
 
     def __init__(self, workers: int, limit_mb: int, gib_per_s: float, late_s: float) -> None:
@@ -68,34 +68,34 @@ class Crowd(MemoryRoom, OneProcessor):
         used = sum(worker.used_bytes for worker in self.workers) + self.of_others_bytes
         return Room(int(self.limit_bytes - used), self.limit_bytes)
 
-    def greediest(self, workers: Collection[int], processes: Collection[int]) -> Greediest:
+    def find_largest(self, workers: Collection[int], processes: Collection[int]) -> Greediest:
         most = max((worker for worker in self.workers if worker.pid in workers), key=_use)
         return Greediest(most.pid, int(most.used_bytes), sum(map(_use, self.workers)))
 
-    def share(self, workers: Collection[int], processes: Collection[int]) -> None:
+    def pin(self, workers: Collection[int], processes: Collection[int]) -> None:
         self.is_shared = True
 
-    def leave(self, workers: Collection[int], processes: Collection[int]) -> None:
+    def unpin(self, workers: Collection[int], processes: Collection[int]) -> None:
         self.is_shared = False
 
     def live(self, seconds: float) -> Crowd:
-        warden = Warden(self, lambda: self.now_s, self.greediest, self)
+        guard = Warden(self, lambda: self.now_s, self.find_largest, self)
         while self.now_s < 1.0 + seconds:
-            warden.look(self.workers)
-            assert warden.wait_s is not None
-            self._pass(warden.wait_s + (SLICE_S if self.is_shared else self.late_s))
+            guard.check(self.workers)
+            assert guard.wait_s is not None
+            self._pass(guard.wait_s + (SLICE_S if self.is_shared else self.late_s))
             self.least_left_mb = min(self.least_left_mb, self.look().left_bytes / MIB)
         return self
 
     def _pass(self, seconds: float) -> None:
         self.now_s += seconds
-        running = [one for one in self.workers if not (one.greedy or one.is_stopped)]
+        running = [one for one in self.workers if not (one.oom_kill or one.is_stopped)]
         for worker in running:
             speed = min(2**30, self.bytes_per_s) if self.is_shared else self.bytes_per_s
             filled = seconds * speed / len(running)
             worker.used_bytes = min(worker.most_bytes, worker.used_bytes + filled)
         for place, worker in enumerate(self.workers):
-            if worker.greedy and worker.ends_s == math.inf:
+            if worker.oom_kill and worker.ends_s == math.inf:
                 worker.ends_s = self.now_s + 0.03
             if self.now_s >= worker.ends_s:
                 self.workers[place] = Worker(next(self.numbers))
@@ -149,25 +149,25 @@ def test_a_worker_is_not_ended_for_the_memory_of_others() -> None:
 def test_workers_that_waited_go_on_one_by_one() -> None:
     crowd = Crowd(4, 512, 0, 0)
     crowd.of_others_bytes = 350 * MIB
-    greedy, *others = crowd.workers
-    greedy.used_bytes = 150 * MIB
-    warden = Warden(crowd, lambda: crowd.now_s, crowd.greediest, crowd)
+    oom_kill, *others = crowd.workers
+    oom_kill.used_bytes = 150 * MIB
+    guard = Warden(crowd, lambda: crowd.now_s, crowd.find_largest, crowd)
     waiting = []
     for _ in range(5):
-        warden.look(crowd.workers)
+        guard.check(crowd.workers)
         waiting.append(sum(worker.is_stopped for worker in others))
-        if greedy.greedy:
+        if oom_kill.oom_kill:
             crowd.workers = others
             crowd.now_s += 0.01
     assert waiting == [3, 2, 1, 0, 0]
 
 
 def test_without_a_limit_nothing_is_watched(tmp_path: Path) -> None:
-    warden = Warden(MemoryRoom(tmp_path))
+    guard = Warden(MemoryRoom(tmp_path))
     worker = Worker(7)
-    warden.look([worker])
-    assert warden.wait_s is None
-    assert not warden.is_short
+    guard.check([worker])
+    assert guard.wait_s is None
+    assert not guard.is_short
     assert not worker.is_stopped
 
 
@@ -206,7 +206,7 @@ def start() -> Iterator[Start]:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="other systems have no such limit")
-def test_the_greediest_worker_is_found_with_all_that_it_has_started(start: Start) -> None:
+def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) -> None:
     script, small, large = start(90, "script"), start(1), start(30)
     assert greediest_of([small, large], [script, small, large]).pid == large
     child = start(60, "script", group=small)
@@ -228,14 +228,14 @@ def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(st
         os.sched_setaffinity(child, {min(usual)})  # as user code may have chosen
     before = [os.sched_getaffinity(pid) for pid in (worker, child)]
     processor = OneProcessor()
-    processor.share([worker], [worker, other, child])
+    processor.pin([worker], [worker, other, child])
     try:
         mine = os.sched_getaffinity(0)
         assert len(mine) == 1
         assert os.sched_getaffinity(worker) == os.sched_getaffinity(child) == mine
         assert os.sched_getaffinity(other) == usual
     finally:
-        processor.leave([worker], [worker, other, child])
+        processor.unpin([worker], [worker, other, child])
     assert os.sched_getaffinity(0) == usual
     assert [os.sched_getaffinity(pid) for pid in (worker, child)] == before
 

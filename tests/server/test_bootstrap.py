@@ -1,4 +1,4 @@
-"""Who begins a ring, where all nodes are started alike."""
+"""Tests which node creates the ring if all nodes are started alike."""
 
 from __future__ import annotations
 

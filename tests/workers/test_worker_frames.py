@@ -1,4 +1,4 @@
-"""Frames between a daemon and a worker process."""
+"""Frames between a node and a worker process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that is told of its next attempt before the present one has ended."""
+"""A process that receives its next attempt before the current one has ended."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_only_the_running_task_is_blamed_if_its_process_dies(
     assert pid not in others
 
 
-def test_a_next_one_that_dies_is_blamed_itself(
+def test_a_next_attempt_that_dies_is_blamed_itself(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     start(pool, order(held(gate, way_on), [0], task=100))
@@ -137,7 +137,7 @@ def test_a_next_one_that_dies_is_blamed_itself(
     assert pid not in [pid_of(ended.outcome()) for ended in behind]
 
 
-def test_a_process_that_must_not_go_on_does_not_begin_the_next_one(
+def test_a_process_that_must_not_go_on_does_not_begin_the_next_attempt(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on, lambda: os.close(1))
@@ -146,7 +146,7 @@ def test_a_process_that_must_not_go_on_does_not_begin_the_next_one(
     assert pid not in [pid_of(ended.outcome()) for ended in ends]
 
 
-def test_the_next_one_is_stopped_and_the_present_one_goes_on(
+def test_the_next_attempt_is_stopped_and_the_current_attempt_goes_on(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -158,7 +158,7 @@ def test_the_next_one_is_stopped_and_the_present_one_goes_on(
     assert ends[0].is_empty
 
 
-def test_the_present_one_is_stopped_and_the_next_one_is_made(
+def test_the_current_attempt_is_stopped_and_the_next_attempt_is_made(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -168,7 +168,7 @@ def test_the_present_one_is_stopped_and_the_next_one_is_made(
     wait_until_gone(pid)
 
 
-def test_a_job_is_stopped_with_all_that_its_processes_were_told_of(
+def test_a_job_is_stopped_with_all_that_its_processes_were_sent(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -178,7 +178,7 @@ def test_a_job_is_stopped_with_all_that_its_processes_were_told_of(
     assert all(ended.is_empty for ended in (present, *ends))
 
 
-def test_a_next_one_that_is_stopped_just_as_it_begins_is_ended(
+def test_a_next_attempt_that_is_stopped_just_as_it_begins_is_ended(
     pool: ProcessWorkerPool,
     gate: Gate,
     way_on: Gate,
@@ -200,7 +200,7 @@ def test_a_next_one_that_is_stopped_just_as_it_begins_is_ended(
     wait = pool_slot.Slot._wait
 
     def wait_late(self: pool_slot.Slot, timeout_s: float | None) -> Any:
-        if self._told is not None and not pids:
+        if self._sent_ahead is not None and not pids:
             gate.wait()
             let_on(way_on)
             pids.append(int(begun.wait()))
@@ -227,7 +227,7 @@ def test_a_pool_that_closes_reports_neither(scratch: Path, gate: Gate, way_on: G
 
 
 @pytest.mark.slow
-def test_the_deadline_of_the_next_one_is_counted_from_its_own_beginning(
+def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     def take_longer_than_that() -> None:
@@ -239,7 +239,7 @@ def test_the_deadline_of_the_next_one_is_counted_from_its_own_beginning(
     pid_of(ends[0].outcome())
 
 
-def test_the_present_one_runs_out_of_time_alone(
+def test_the_current_attempt_runs_out_of_time_alone(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     start(pool, order(held(gate, way_on), [0], task=100))
@@ -289,7 +289,7 @@ def test_processes_are_replaced_after_as_many_attempts_as_ever(
 
 
 @pytest.mark.parametrize("long_s", [0.0, pytest.param(AGES_S, marks=pytest.mark.slow)])
-def test_every_attempt_is_answered_once_whatever_crosses(
+def test_every_attempt_is_answered_once_whichever_messages_cross(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, long_s: float
 ) -> None:
     """With 0 s all that a process was told of is asked for at once, as it begins perhaps."""

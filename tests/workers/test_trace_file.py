@@ -1,4 +1,4 @@
-"""The note that outlives the process that wrote it."""
+"""The trace file outlives the process that wrote it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_there_is_none_before_the_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\1", b"\3" * 4097])
-def test_a_file_that_is_no_note_says_nothing(tmp_path: Path, data: bytes) -> None:
+def test_a_file_that_is_no_trace_says_nothing(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "note").write_bytes(data)
     assert read_note(tmp_path / "note") == ""
 
@@ -72,7 +72,7 @@ def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path)
     st.text(st.characters(exclude_categories=["Cs", "Cc"]), max_size=200),
     st.text(st.characters(exclude_categories=["Cs"]), max_size=200),
 )
-def test_a_note_about_a_record_is_read_back(
+def test_a_trace_about_a_record_is_read_back(
     phase: str, position: int, begun_s: float, where: str, record: str
 ) -> None:
     noted = Noted(phase, position, begun_s, where, record)
@@ -80,11 +80,11 @@ def test_a_note_about_a_record_is_read_back(
 
 
 @pytest.mark.parametrize("text", ["", "item 3", "map\0x\01.0\0where\0", "map\01\0", "\0\0\0\0"])
-def test_a_text_that_tells_of_no_record(text: str) -> None:
+def test_a_text_that_names_no_record(text: str) -> None:
     assert Noted.parse(text) is None
 
 
-def test_a_long_place_is_cut_and_the_record_still_told() -> None:
+def test_a_long_place_is_cut_and_the_record_still_reported() -> None:
     noted = Noted("map", 3, 1.0, "x" * 5000, "'r'")
     read = Noted.parse(noted.text())
     assert read is not None

@@ -1,4 +1,5 @@
-"""Workers that are forked from a template are as good as fresh interpreters, and end as they do."""
+"""Workers that are forked from a fork server are as good as fresh interpreters, and end as they
+do."""
 
 from __future__ import annotations
 
@@ -20,7 +21,8 @@ from worker_orders import (
     Gate,
     clean_ones,
     forever,
-    is_there,
+    fork_server_pid,
+    is_alive,
     kill_idle,
     order,
     process_of,
@@ -29,7 +31,6 @@ from worker_orders import (
     run,
     start,
     telling,
-    template_of,
     the_list,
     wait_for,
     wait_until_gone,
@@ -48,7 +49,7 @@ pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this 
 @contextmanager
 def two_workers(scratch: Path) -> Iterator[ProcessWorkerPool]:
     """A pool with two, both ready. Not a fixture: while those are made, pytest has another
-    environment than later, and so there would be two templates."""
+    environment than later, and so there would be two fork servers."""
     with process_pool(scratch, slots=2, warm=2) as pool:
         assert len(clean_ones(pool)) == 2
         yield pool
@@ -93,13 +94,13 @@ def test_a_new_worker_has_the_current_environment_folder_and_umask(
         yield "here", (os.environ.get("OF_THE_TEST"), os.getcwd(), umask)
 
     with two_workers(scratch) as pool:
-        former = template_of(process_of(pool))
+        former = fork_server_pid(process_of(pool))
         kill_idle(pool)
-        assert template_of(process_of(pool)) == former
+        assert fork_server_pid(process_of(pool)) == former
         monkeypatch.setenv("OF_THE_TEST", "here")
         monkeypatch.chdir(tmp_path)
         kill_idle(pool)
-        assert is_there(former)  # as long as it has a worker
+        assert is_alive(former)  # as long as it has a worker
         kill_idle(pool)
         os.umask(restored := os.umask(0o27))
         assert run(pool, around, [0]) == {"here": [("here", str(tmp_path), restored)]}
@@ -113,7 +114,7 @@ def test_a_new_worker_has_the_current_environment_folder_and_umask(
         wait_until_gone(former)
 
 
-def test_a_node_whose_program_has_blocked_sigchld_hears_of_ends(scratch: Path) -> None:
+def test_a_node_whose_program_has_blocked_sigchld_notices_ends(scratch: Path) -> None:
     def leave(index: int, item: Any) -> Any:
         os._exit(3)
 
@@ -125,7 +126,7 @@ def test_a_node_whose_program_has_blocked_sigchld_hears_of_ends(scratch: Path) -
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
-def test_workers_go_on_and_a_new_template_starts_if_theirs_is_killed(
+def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
     scratch: Path,
     gate: Gate,
     monkeypatch: pytest.MonkeyPatch,
@@ -134,15 +135,15 @@ def test_workers_go_on_and_a_new_template_starts_if_theirs_is_killed(
     monkeypatch.setattr(idle, "REST_S", 0.5)  # the second worker is taken before others come
     with two_workers(scratch) as pool:
         worker = process_of(pool)
-        former = template_of(worker)
+        former = fork_server_pid(worker)
         os.kill(former, signal.SIGKILL)
-        wait_for(lambda: template_of(worker) != former)
+        wait_for(lambda: fork_server_pid(worker) != former)
         assert process_of(pool) == worker
         ends = start(pool, order(telling(gate, forever), [0]))
         os.kill(int(gate.wait()), signal.SIGKILL)
         assert "its exit status is unknown" in ends.failed().failure.message
-        assert all(template_of(other) != former for other in clean_ones(pool))
-    assert "template process killed by SIGKILL" in caplog.text
+        assert all(fork_server_pid(other) != former for other in clean_ones(pool))
+    assert "fork server killed by SIGKILL" in caplog.text
 
 
 A_JOB = """
@@ -155,54 +156,54 @@ with ServerInterface(quiet=True, slots=1) as server:
 """
 
 
-def test_the_template_imports_all_library_modules_that_a_job_needs(
+def test_the_fork_server_imports_all_library_modules_that_a_job_needs(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "job.py").write_text(A_JOB)
-    template = "import map_reduce.workers.child.forkserver, sys; print(*sys.modules)"
+    fork_server = "import map_reduce.workers.child.forkserver, sys; print(*sys.modules)"
     of_job, of_template = (
         set(
             subprocess.run(
                 [sys.executable, *program], capture_output=True, text=True
             ).stdout.split()
         )
-        for program in ([str(tmp_path / "job.py")], ["-c", template])
+        for program in ([str(tmp_path / "job.py")], ["-c", fork_server])
     )
     assert "map_reduce.workers.child.worker" in of_job
     assert of_job <= of_template
 
 
-def test_a_worker_without_its_template_ends_with_the_pool(scratch: Path, gate: Gate) -> None:
+def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))
         worker = int(gate.wait())
-        os.kill(template_of(worker), signal.SIGKILL)
+        os.kill(fork_server_pid(worker), signal.SIGKILL)
         wait_for(lambda: workers_of() == [])
-        assert is_there(worker)
+        assert is_alive(worker)
     wait_until_gone(worker)
 
 
-def test_a_worker_that_its_template_has_paused_goes_on_when_that_dies(
+def test_a_worker_that_its_fork_server_has_paused_goes_on_when_that_dies(
     scratch: Path, gate: Gate
 ) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))
         worker = psutil.Process(int(gate.wait()))
-        former = template_of(worker.pid)
+        former = fork_server_pid(worker.pid)
         os.killpg(worker.pid, signal.SIGSTOP)  # as it does when memory runs out
         wait_for(lambda: worker.status() == psutil.STATUS_STOPPED)
         os.kill(former, signal.SIGKILL)
         wait_for(lambda: worker.status() != psutil.STATUS_STOPPED)
 
 
-def test_a_template_that_is_suspended_is_replaced(
+def test_a_fork_server_that_is_suspended_is_replaced(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
-    monkeypatch.setattr(idle, "REST_S", 0.5)  # none is asked of the template meanwhile
+    monkeypatch.setattr(idle, "REST_S", 0.5)  # none is asked of the fork server meanwhile
     with process_pool(scratch) as pool:
         assert clean_ones(pool)
-        former = template_of(process_of(pool))
+        former = fork_server_pid(process_of(pool))
         os.kill(former, signal.SIGSTOP)
         with monkeypatch.context() as patch:
             patch.setattr(pool_slot, "START_WAIT_S", 0.1)
@@ -210,9 +211,9 @@ def test_a_template_that_is_suspended_is_replaced(
             patch.setattr(forkserver_client, "BIRTH_WAIT_S", 0.0)
             for worker in workers_of():
                 worker.kill()
-            wait_for(lambda: not any(child.is_there() for child in pool._reserve._clean))
+            wait_for(lambda: not any(child.is_alive() for child in pool._idle._spares))
             assert "not ready within" in start(pool, order(the_list, [])).failed().failure.message
-        assert template_of(process_of(pool)) != former
+        assert fork_server_pid(process_of(pool)) != former
         wait_until_gone(former)
 
 
@@ -223,7 +224,7 @@ def test_a_template_that_is_suspended_is_replaced(
         ("import os, sys; 'forkserver' in ' '.join(sys.orig_argv) and os._exit(7)", "status 7"),
     ],
 )
-def test_without_a_template_each_worker_is_an_interpreter(
+def test_without_a_fork_server_each_worker_is_an_interpreter(
     scratch: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -234,10 +235,10 @@ def test_without_a_template_each_worker_is_an_interpreter(
     (tmp_path / "sitecustomize.py").write_text(custom)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with process_pool(scratch) as pool:
-        assert template_of(process_of(pool)) == os.getpid()
+        assert fork_server_pid(process_of(pool)) == os.getpid()
         kill_idle(pool)
-        assert template_of(process_of(pool)) == os.getpid()
-    assert "worker processes start without a template" in caplog.text
+        assert fork_server_pid(process_of(pool)) == os.getpid()
+    assert "worker processes start without a fork server" in caplog.text
     assert says in caplog.text
 
 
@@ -249,7 +250,7 @@ def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyP
             (lambda: os.kill(os.getpid(), signal.SIGKILL), "killed by SIGKILL"),
         ):
             worker = process_of(pool)
-            assert template_of(worker) == os.getpid()
+            assert fork_server_pid(worker) == os.getpid()
             dying = order(lambda index, item, die=die: die(), [0], together=True)
             failed = start(pool, dying).failed()
             assert how in failed.failure.message
@@ -296,12 +297,12 @@ def test_pythons_that_open_no_files_in_memory_have_templates_too(scratch, monkey
 
 
 def _session(index: int, item: Any) -> Any:
-    template = psutil.Process(os.getppid())
-    yield "own session", os.getsid(template.pid) == template.pid
-    yield "forked", "forkserver" in " ".join(template.cmdline())
+    fork_server = psutil.Process(os.getppid())
+    yield "own session", os.getsid(fork_server.pid) == fork_server.pid
+    yield "forked", "forkserver" in " ".join(fork_server.cmdline())
 
 
-def test_a_template_has_its_own_session(scratch):
+def test_a_fork_server_has_its_own_session(scratch):
     with process_pool(scratch) as pool:
         assert run(pool, _session, [0]) == {"own session": [True], "forked": [True]}
 
@@ -313,11 +314,11 @@ from map_reduce import ServerInterface
 {odd}
 with ServerInterface("embedded", quiet=True) as server:
     job = server.startup([0], lambda *_: [(os.getppid(), 1)], lambda key, ones: len(ones))
-    [template] = job.result(30)
-sys.exit(template == os.getpid() or os.path.exists(f"/proc/{{template}}"))
+    [parent] = job.result(30)
+sys.exit(parent == os.getpid() or os.path.exists(f"/proc/{{parent}}"))
 """
 
 
 @pytest.mark.parametrize("odd", ["os.close(0)", "signal.signal(signal.SIGCHLD, signal.SIG_IGN)"])
-def test_odd_scripts_have_a_template_that_ends_with_them(odd: str) -> None:
+def test_odd_scripts_have_a_fork_server_that_ends_with_them(odd: str) -> None:
     subprocess.run([sys.executable, "-c", ODD_SCRIPT.format(odd=odd)], check=True, timeout=60)
