@@ -337,8 +337,8 @@ class EnginePool:
 
     def _failed(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"
-        what = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {reason}"
-        self._report(task, Failed(Failure(ClusterError.__name__, what), retry=True), None)
+        message = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {reason}"
+        self._report(task, Failed(Failure(ClusterError.__name__, message), retry=True), None)
 
     def _report(self, task: Assignment, outcome: Outcome, output: Path | None) -> None:
         with self._lock:

@@ -37,12 +37,23 @@ WORKER_MEMORY_MB_MIN = 128
 
 ENVIRONMENT_PREFIX = "MR_"
 
+Config = TypeVar("Config", bound="_Settings")
+
 
 def _setting(
-    default: Any, variable: str, low: float = -math.inf, high: float = math.inf, about: str = ""
+    default: Any,
+    variable: str,
+    low: float = -math.inf,
+    high: float = math.inf,
+    description: str = "",
 ) -> Any:
     """Return a dataclass field with its variable, limits (both allowed) and meaning."""
-    bounds = {"variable": ENVIRONMENT_PREFIX + variable, "low": low, "high": high, "about": about}
+    bounds = {
+        "variable": ENVIRONMENT_PREFIX + variable,
+        "low": low,
+        "high": high,
+        "about": description,
+    }
     if callable(default):
         return field(default_factory=default, metadata=bounds)
     return field(default=default, metadata=bounds)
@@ -71,9 +82,6 @@ def crowding(slots: int) -> str:
         return ""
     fewer = f", or fewer workers: MR_SLOTS={max(1, fitting)}" if slots > 1 else ""
     return "allow more memory" + fewer
-
-
-Config = TypeVar("Config", bound="_Settings")
 
 
 @dataclass(frozen=True)
@@ -198,14 +206,18 @@ class NodeConfig(_Settings):
     """
 
     host: str = _setting(
-        "127.0.0.1", "HOST", about="address or host name to listen on; auto: the machine's own name"
+        "127.0.0.1",
+        "HOST",
+        description="address or host name to listen on; auto: the machine's own name",
     )
     port: int = _setting(0, "PORT", 0, 65535, "port to listen on; 0 takes a free one")
-    cluster_id: str = _setting("", "CLUSTER_ID", about="name of the cluster; unset: a random one")
+    cluster_id: str = _setting(
+        "", "CLUSTER_ID", description="name of the cluster; unset: a random one"
+    )
     certs_folder: Path | None = _setting(
         None,
         "CERTS_FOLDER",
-        about="folder with certificates; unset: the node listens on loopback only",
+        description="folder with certificates; unset: the node listens on loopback only",
     )
     slots: int = _setting(
         workers,
@@ -217,7 +229,7 @@ class NodeConfig(_Settings):
     data_folder: Path | None = _setting(
         None,
         "DATA_FOLDER",
-        about="folder for blocks and records; unset: a temporary folder",
+        description="folder for blocks and records; unset: a temporary folder",
     )
     memory_blocks_mb_max: int = _setting(
         256, "MEMORY_BLOCKS_MB_MAX", 0, 1 << 20, "MiB of small blocks that are kept in memory"
@@ -246,13 +258,15 @@ class NodeConfig(_Settings):
     worker_variables: str = _setting(
         "",
         "WORKER_VARIABLES",
-        about="environment variables that workers receive although their names look secret",
+        description="environment variables that workers receive although their names look secret",
     )
     worker_memory_mb_max: int = _setting(
         0, "WORKER_MEMORY_MB_MAX", 0, 1 << 20, "MiB that a worker process can use; 0: no limit"
     )
     worker_user: str = _setting(
-        "", "WORKER_USER", about="user that workers run as, if the node is root; unset: the node's"
+        "",
+        "WORKER_USER",
+        description="user that workers run as, if the node is root; unset: the node's",
     )
     result_ttl_s: float = _setting(
         3600.0, "RESULT_TTL", 1, 365 * 86400, "seconds that results are kept after a job's end"
@@ -312,7 +326,7 @@ class NodeConfig(_Settings):
     metrics_address: str = _setting(
         "",
         "METRICS_ADDRESS",
-        about="address that serves /metrics and /health: HOST:PORT, or a port on loopback; unset: "
+        description="address that serves /metrics and /health: HOST:PORT, or a port on loopback; unset: "
         "none",
     )
 

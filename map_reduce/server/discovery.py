@@ -19,11 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import CERTS_VARIABLE
-from map_reduce.util.environment import (
-    ADDRESS_VARIABLE,
-    FILE_VARIABLE,
-    cluster_file_path,
-)
+from map_reduce.util.environment import ADDRESS_VARIABLE, FILE_VARIABLE, cluster_file_path
 
 
 class ClusterFile(msgspec.Struct, frozen=True):

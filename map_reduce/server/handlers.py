@@ -7,14 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.blocks.anti_entropy import Deletions
-from map_reduce.blocks.store import (
-    BlockStore,
-)
+from map_reduce.blocks.store import BlockStore
 from map_reduce.blocks.transfer import UseDisk
-from map_reduce.errors import (
-    BlockMissingError,
-    MapReduceError,
-)
+from map_reduce.errors import BlockMissingError, MapReduceError
 from map_reduce.messages import (
     BlockRef,
     CompareArc,

@@ -470,7 +470,7 @@ class Node:
             **answers_about_blocks(
                 self._store,
                 self.repair,
-                lambda steps: perform(steps, lambda wish: wish.call()),
+                lambda steps: perform(steps, lambda effect: effect.call()),
                 submit=self._masters.submit,
                 note_past=self.history.add,
             ),

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 
-from map_reduce.messages import (
-    FileStamp,
-)
+from map_reduce.messages import FileStamp
 
 
 def sees(stamp: FileStamp) -> bool:

@@ -9,12 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from map_reduce.blocks.store import (
-    BlockStore,
-    DiskBlockStore,
-    TieredBlockStore,
-    delete_leftovers,
-)
+from map_reduce.blocks.store import BlockStore, DiskBlockStore, TieredBlockStore, delete_leftovers
 from map_reduce.jobs.history import History
 from map_reduce.records.service import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig

@@ -17,9 +17,7 @@ from pathlib import Path
 
 from map_reduce.errors import ConfigError
 from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
-from map_reduce.util.environment import (
-    state_folder,
-)
+from map_reduce.util.environment import state_folder
 
 TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"
 CERTS_VARIABLE = "MR_CERTS_FOLDER"

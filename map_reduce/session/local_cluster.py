@@ -10,9 +10,7 @@ from map_reduce.errors import NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.invariants import census, is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
-from map_reduce.server.discovery import (
-    ClusterFile,
-)
+from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import CERTS_VARIABLE, credentials, token_path
 from map_reduce.session.cluster import connect
 from map_reduce.session.node_process import START_S_MAX, NodeLaunch, NodeProcess, Output, end_all

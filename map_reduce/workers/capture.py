@@ -44,6 +44,8 @@ _MARK_PREFIX = b"\x00\xf5\x1e\xc1mark\xfe"
 _LENGTH_BYTES = 8
 MARK_BYTES = len(_MARK_PREFIX) + 1 + _LENGTH_BYTES
 MARK_PATTERN = re.compile(_MARK_PREFIX + rb"(.)(.{%d})" % _LENGTH_BYTES, re.DOTALL)
+_ESCAPE = "map-reduce-escape"
+
 _OVERWRITTEN = (
     b"map-reduce: printed lines may be lost or damaged, because /dev/stdout or /dev/stderr was "
     b"opened. Write to sys.stdout or sys.stderr, or name the path in the code of your function\n"
@@ -144,7 +146,6 @@ def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
         return codecs.backslashreplace_errors(error)
 
 
-_ESCAPE = "map-reduce-escape"
 codecs.register_error(_ESCAPE, _escape)
 
 

@@ -21,24 +21,24 @@ from map_reduce.workers.trace_file import Noted
 class AttemptPosition(NamedTuple):
     """Where an attempt was when it ended."""
 
-    noted: Noted | None  # the exact record, if the attempt was traced
+    trace_entry: Noted | None  # the exact record, if the attempt was traced
     current: str = ""  # as it last reported
     records: int = 0
 
     def describe(self) -> str:
-        if self.noted is not None:
-            return f"at {self.noted.where}"
+        if self.trace_entry is not None:
+            return f"at {self.trace_entry.where}"
         if self.current:
             return f"near {self.current}"
         return f"after about {self.records} records" if self.records else ""
 
     def suspect(self, error: str, cause: str, sure: bool) -> Suspect | None:
         """The record that the attempt was at, if known."""
-        noted = self.noted
-        if noted is None:
+        trace_entry = self.trace_entry
+        if trace_entry is None:
             return None
-        bad = BadRecord(sendable(noted.where), sendable(noted.record), error)
-        return Suspect(noted.phase, noted.position, bad, cause, sure)
+        bad = BadRecord(sendable(trace_entry.where), sendable(trace_entry.record), error)
+        return Suspect(trace_entry.phase, trace_entry.position, bad, cause, sure)
 
 
 def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: float) -> Failed:
@@ -47,13 +47,15 @@ def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: 
     A record that took half of the time is surely the cause. Otherwise the last record may just have
     been the last.
     """
-    what = f"still running after {order.timeout_s:g} s, so it was stopped"
-    noted = position.noted
-    slow_record = noted is not None and now_s - noted.begun_s >= order.timeout_s / 2
-    suspect = position.suspect(what, TaskTimeoutError.__name__, sure=True) if slow_record else None
+    summary = f"still running after {order.timeout_s:g} s, so it was stopped"
+    trace_entry = position.trace_entry
+    slow_record = trace_entry is not None and now_s - trace_entry.begun_s >= order.timeout_s / 2
+    suspect = (
+        position.suspect(summary, TaskTimeoutError.__name__, sure=True) if slow_record else None
+    )
     return _failed(
         TaskTimeoutError,
-        what,
+        summary,
         position.describe(),
         on(node, order.attempt),
         "if this work needs more time, raise the limit for the job, as in Options(timeout_s=600), "
@@ -65,25 +67,25 @@ def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: 
 
 
 def died(
-    order: StartAttempt, node: str, how: str, killed: bool, position: AttemptPosition
+    order: StartAttempt, node: str, cause_of_exit: str, killed: bool, position: AttemptPosition
 ) -> Failed:
-    """Describe an attempt whose process has ended; ``how`` says what is known about that.
+    """Describe an attempt whose process has ended; ``cause_of_exit`` says what is known about that.
 
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
-    what = f"the worker process ended: {how}"
+    summary = f"the worker process ended: {cause_of_exit}"
     where = (position.describe(), on(node, order.attempt))
-    if "SIGILL" in how:  # the node's processor lacks an instruction
-        return _failed(WorkerDiedError, what, *where, retry=True, is_local=True)
-    suspect = position.suspect(what, WorkerDiedError.__name__, sure=not killed)
+    if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
+        return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
+    suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
     is_local = suspect is not None and order.skipping is not None  # before it is left out
-    return _failed(WorkerDiedError, what, *where, retry=True, suspect=suspect, is_local=is_local)
+    return _failed(WorkerDiedError, summary, *where, retry=True, suspect=suspect, is_local=is_local)
 
 
-def not_started(order: StartAttempt, node: str, tries: int, why: str) -> Failed:
+def not_started(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:
     """Describe an attempt for which no process could be started."""
-    what = f"no worker process could be started in {tries} tries: {why}"
-    return _failed(JobError, what, on(node, order.attempt), retry=True, is_local=True)
+    summary = f"no worker process could be started in {tries} tries: {reason}"
+    return _failed(JobError, summary, on(node, order.attempt), retry=True, is_local=True)
 
 
 def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: int = 0) -> Failed:
@@ -92,18 +94,18 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
     if isinstance(error, MapReduceError):
         return failed_with(error, attempt, node)
     if not isinstance(error, Exception):
-        what = (
+        summary = (
             f"user code raised {type(error).__name__}({error}), which is meant to end a program, "
             "not a task"
         )
-        return _failed(UserCodeError, what, where)
+        return _failed(UserCodeError, summary, where)
     if isinstance(error, MemoryError):
         let_go(error)
-        what = "MemoryError: the task does not fit in memory"
-        return _failed(UserCodeError, what, where, memory_advice(memory_mb_max), retry=True)
+        summary = "MemoryError: the task does not fit in memory"
+        return _failed(UserCodeError, summary, where, memory_advice(memory_mb_max), retry=True)
     if isinstance(error, RecursionError):
-        what = f"RecursionError: {error}: a key, a value or a result is nested too deep"
-        return _failed(UserCodeError, what, where)
+        summary = f"RecursionError: {error}: a key, a value or a result is nested too deep"
+        return _failed(UserCodeError, summary, where)
     trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:
         return _failed(JobError, said(error), where, retry=True, is_local=True)
@@ -112,12 +114,12 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
 
 def _failed(
     kind: type[Exception],
-    what: str,
+    summary: str,
     *where: str,
     retry: bool = False,
     suspect: Suspect | None = None,
     is_local: bool = False,
 ) -> Failed:
-    lines = [what, *(f"  {line}" for line in where if line)]
+    lines = [summary, *(f"  {line}" for line in where if line)]
     failure = Failure(kind.__name__, sendable("\n".join(lines)))
     return Failed(failure, retry=retry, suspect=suspect, is_local=is_local)

@@ -18,11 +18,7 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
-from map_reduce.messages.work import (
-    Outcome,
-    Rest,
-    StartAttempt,
-)
+from map_reduce.messages.work import Outcome, Rest, StartAttempt
 from map_reduce.workers.sockets import Socket
 
 T = TypeVar("T")

@@ -157,14 +157,14 @@ class Beginning:
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self.errors = _open_unnamed_file()
             undo.callback(os.close, self.errors)
-            self.requests, theirs = message_pair()
+            self.requests, child_end = message_pair()
             undo.callback(self.requests.close)
-            child_ends.callback(theirs.close)
+            child_ends.callback(child_end.close)
             self.requests.setblocking(False)
             lifeline, ours = os.pipe()
             child_ends.callback(os.close, lifeline)
             undo.callback(os.close, ours)
-            ends = theirs.fileno(), lifeline
+            ends = child_end.fileno(), lifeline
             self.process = start_interpreter(
                 "forkserver", ends, self.errors, environment, as_user=as_user
             )

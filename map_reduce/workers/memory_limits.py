@@ -19,9 +19,7 @@ import sys
 import threading
 from types import TracebackType
 
-from map_reduce.util.machine import (
-    STATM,
-)
+from map_reduce.util.machine import STATM
 
 SPARE_BYTES = 8 << 20
 """Reserve above the limit, with which the interpreter itself can report the error."""

@@ -35,10 +35,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple, Protocol
 
-from map_reduce.util.machine import (
-    MemoryRoom,
-    memory_of,
-)
+from map_reduce.util.machine import MemoryRoom, memory_of
 
 ALL_FILL_BYTES_PER_S, FEW_FILL_BYTES_PER_S = 16 << 30, 4 << 30
 """Twice as much as workers can fill in a second, on all processors of a large machine and on one or

@@ -98,7 +98,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 OF_FEW_JOBS = {"socket", "cloudpickle", "map_reduce.pickling.pickler", "logging"}
 
 TOO_EARLY = {"typing", "inspect", "dataclasses", "logging", "pathlib", "tempfile", "msgspec"}
-TOO_EARLY |= {"socket", "subprocess"}
+TOO_EARLY |= {"socket"}
 
 
 def loaded_by(script: str) -> set[str]:

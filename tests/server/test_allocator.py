@@ -25,7 +25,7 @@ blocks = [bytes(8_000) for _ in range(8_000)]
 kept = blocks[::100]  # what keeps the rest from being given back
 del blocks
 before = used_kib()
-allocator.see_to(0.0)
+allocator.trim_if_due(0.0)
 print(before - used_kib())
 """
 

@@ -105,6 +105,6 @@ def test_a_node_starts_no_more_workers_than_its_memory_is_enough_for(
 )
 def test_too_many_workers_for_the_memory_are_noticed(memory_mb, slots, advice, monkeypatch):
     monkeypatch.setattr(configs.machine, "memory_bytes", lambda: memory_mb << 20)
-    said = configs.crowding(slots)
-    assert advice in said
-    assert bool(said) == bool(advice)
+    message = configs.crowding(slots)
+    assert advice in message
+    assert bool(message) == bool(advice)

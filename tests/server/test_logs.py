@@ -19,11 +19,11 @@ def test_a_record_is_one_line_of_json_with_its_error() -> None:
         )
     line = JsonFormatter().format(record)
     assert "\n" not in line
-    told = json.loads(line)
-    assert told["message"] == "two\nlines: é"
-    assert told["level"] == "ERROR"
-    assert told["error"].endswith("ValueError: what\nwent wrong")
-    assert told["time"].endswith("+00:00")
+    logged = json.loads(line)
+    assert logged["message"] == "two\nlines: é"
+    assert logged["level"] == "ERROR"
+    assert logged["error"].endswith("ValueError: what\nwent wrong")
+    assert logged["time"].endswith("+00:00")
 
 
 @pytest.mark.parametrize(

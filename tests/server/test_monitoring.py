@@ -24,7 +24,7 @@ from map_reduce.server import monitoring
 from map_reduce.server.configs import NodeConfig, parse_metrics_address
 from map_reduce.server.monitoring import MonitoringServer
 from map_reduce.server.vitals import Vitals
-from map_reduce.session import node_process
+from map_reduce.session import local_cluster
 from map_reduce.session.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -244,7 +244,7 @@ def test_each_node_of_a_cluster_here_has_a_port_of_its_own(monkeypatch: pytest.M
     def launch(**given: Any) -> Any:
         return SimpleNamespace(process=None, **given)
 
-    monkeypatch.setattr(node_process, "NodeLaunch", launch)
+    monkeypatch.setattr(local_cluster, "NodeLaunch", launch)
     first = Address("127.0.0.1", 9100)
     cluster: Any = SimpleNamespace(_metrics=first, _slots=1, _output=None, _processes=[])
     launched: Any = LocalCluster._launch(cluster, 2, 0)

@@ -49,8 +49,8 @@ def ports(members: Iterable[Member]) -> dict[Member, int]:
     return {member: member.address.port for member in members}
 
 
-def asked(told: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member, int]]:
-    return lambda members: {member: told[member] for member in members if member in told}
+def asked(logged: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member, int]]:
+    return lambda members: {member: logged[member] for member in members if member in logged}
 
 
 def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> None:
@@ -98,13 +98,13 @@ def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_pa
     count.update([A, B])
     count.update([A])
     moved = Member(Address("n", 9), 2)
-    told = {A: 1, B: 2}
-    again = Headcount(lambda member: False, tmp_path, asked(told))
+    logged = {A: 1, B: 2}
+    again = Headcount(lambda member: False, tmp_path, asked(logged))
     again.update([A, B])
     assert again.count()[:3] == (2, 3, (C.address,))
     again.update([A, moved])
     assert again.count().missing == (), "it may be node 2 or 3 that has moved"
-    told[moved] = 3
+    logged[moved] = 3
     again.update([A, moved])
     assert again.count().missing == (B.address,)
     assert again.places() == {1: A.address, 2: B.address, 3: C.address}
@@ -112,11 +112,11 @@ def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_pa
 
 def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: Path) -> None:
     Headcount(lambda member: False, tmp_path, ports).update([A, B, C, D])
-    told: dict[Member, int] = {}
-    count = Headcount(lambda member: False, tmp_path, asked(told))
+    logged: dict[Member, int] = {}
+    count = Headcount(lambda member: False, tmp_path, asked(logged))
     count.update([A, B])
     assert count.count()[:3] == (2, 4, ()), "none has told which one it is"
-    told |= {A: 3, B: 4}
+    logged |= {A: 3, B: 4}
     count.update([A, B])
     assert count.count().missing == (A.address, B.address)
     health = health_of(headcount=count)
@@ -132,12 +132,12 @@ def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
     frozen = {C.address}
     health = health_of(headcount=count, is_frozen=frozen.__contains__)
     health.step()
-    told = "1 of 3 nodes are in the ring; missing: n:2; frozen or overloaded: n:3"
-    assert [problem.text for problem in health.problems()] == [told]
+    logged = "1 of 3 nodes are in the ring; missing: n:2; frozen or overloaded: n:3"
+    assert [problem.text for problem in health.problems()] == [logged]
     frozen.clear()
     health.step()
-    told = "1 of 3 nodes are in the ring; missing: n:2, n:3"
-    assert [problem.text for problem in health.problems()] == [told]
+    logged = "1 of 3 nodes are in the ring; missing: n:2, n:3"
+    assert [problem.text for problem in health.problems()] == [logged]
 
 
 def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:

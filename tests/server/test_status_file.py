@@ -44,11 +44,11 @@ JOB = "0" * 64
 def answer(request: Request) -> Message:
     """As a node does that has one job."""
     kind = {GetNode: NodeStatus, GetJob: JobStatus, GetTasks: JobTasks}[type(request.body)]
-    told = sample(kind)
-    if isinstance(told, NodeStatus):
-        line = msgspec.structs.replace(told.jobs[0], job_id=JOB)
-        return msgspec.structs.replace(told, jobs=(line,))
-    return msgspec.structs.replace(told, job_id=JOB)
+    status_file = sample(kind)
+    if isinstance(status_file, NodeStatus):
+        line = msgspec.structs.replace(status_file.jobs[0], job_id=JOB)
+        return msgspec.structs.replace(status_file, jobs=(line,))
+    return msgspec.structs.replace(status_file, job_id=JOB)
 
 
 def printed() -> TaskOutputs:
@@ -119,9 +119,9 @@ def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
     assert shown.answer("jobs")["jobs"] == []
     showing = Showing(answer, printed(), scripts_folder)
     showing.step()
-    told = shown.answer("jobs")
-    assert [job["id"] for job in told["jobs"]] == [JOB]
-    assert told["scripts"] == 1
+    status_file = shown.answer("jobs")
+    assert [job["id"] for job in status_file["jobs"]] == [JOB]
+    assert status_file["scripts"] == 1
     assert shown.answer(f"job/{JOB}")["id"] == JOB
     showing.close()
     assert shown.answer(f"job/{JOB}")["id"] == JOB, "it is shown as it was last"
@@ -162,5 +162,5 @@ def test_a_short_script_leaves_a_description_for_an_open_dashboard(
     with ServerInterface(quiet=True, slots=1) as server:
         job = server.startup(["a b"], lambda n, text: [(text, n)], lambda text, numbers: numbers)
         assert job.result(60) == {"a b": [0]}
-    (told,) = look(folder)
-    assert (told.pid, told.ended) == (os.getpid(), True)
+    (status_file,) = look(folder)
+    assert (status_file.pid, status_file.ended) == (os.getpid(), True)

@@ -19,7 +19,6 @@ import psutil
 import pytest
 from worker_orders import (
     Gate,
-    clean_ones,
     forever,
     fork_server_pid,
     is_alive,
@@ -29,6 +28,7 @@ from worker_orders import (
     process_pool,
     result_of,
     run,
+    spare_pids,
     start,
     telling,
     the_list,
@@ -51,11 +51,11 @@ def two_workers(scratch: Path) -> Iterator[ProcessWorkerPool]:
     """A pool with two, both ready. Not a fixture: while those are made, pytest has another
     environment than later, and so there would be two fork servers."""
     with process_pool(scratch, slots=2, warm=2) as pool:
-        assert len(clean_ones(pool)) == 2
+        assert len(spare_pids(pool)) == 2
         yield pool
 
 
-def _about(index: int, item: Any) -> Any:
+def _describe_process(index: int, item: Any) -> Any:
     with open(item, "w") as file:  # the other end opens it when both have come this far
         file.write("\n")
     yield "parent", os.getppid()
@@ -74,7 +74,7 @@ def _about(index: int, item: Any) -> Any:
 def test_they_are_forks_of_one_process_and_share_nothing(scratch: Path, tmp_path: Path) -> None:
     gates = [Gate(tmp_path / str(number)) for number in range(2)]
     with two_workers(scratch) as pool:
-        ends = [start(pool, order(_about, [gate.path])) for gate in gates]
+        ends = [start(pool, order(_describe_process, [gate.path])) for gate in gates]
         for gate in gates:
             gate.wait()
         one, other = (result_of(end.outcome()) for end in ends)
@@ -142,7 +142,7 @@ def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
         ends = start(pool, order(telling(gate, forever), [0]))
         os.kill(int(gate.wait()), signal.SIGKILL)
         assert "its exit status is unknown" in ends.failed().failure.message
-        assert all(fork_server_pid(other) != former for other in clean_ones(pool))
+        assert all(fork_server_pid(other) != former for other in spare_pids(pool))
     assert "fork server killed by SIGKILL" in caplog.text
 
 
@@ -161,7 +161,7 @@ def test_the_fork_server_imports_all_library_modules_that_a_job_needs(
 ) -> None:
     (tmp_path / "job.py").write_text(A_JOB)
     fork_server = "import map_reduce.workers.child.forkserver, sys; print(*sys.modules)"
-    of_job, of_template = (
+    in_job, in_fork_server = (
         set(
             subprocess.run(
                 [sys.executable, *program], capture_output=True, text=True
@@ -169,8 +169,8 @@ def test_the_fork_server_imports_all_library_modules_that_a_job_needs(
         )
         for program in ([str(tmp_path / "job.py")], ["-c", fork_server])
     )
-    assert "map_reduce.workers.child.worker" in of_job
-    assert of_job <= of_template
+    assert "map_reduce.workers.child.worker" in in_job
+    assert in_job <= in_fork_server
 
 
 def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate: Gate) -> None:
@@ -202,7 +202,7 @@ def test_a_fork_server_that_is_suspended_is_replaced(
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
     monkeypatch.setattr(idle, "REST_S", 0.5)  # none is asked of the fork server meanwhile
     with process_pool(scratch) as pool:
-        assert clean_ones(pool)
+        assert spare_pids(pool)
         former = fork_server_pid(process_of(pool))
         os.kill(former, signal.SIGSTOP)
         with monkeypatch.context() as patch:
@@ -293,7 +293,7 @@ def test_a_worker_without_its_own_process_group_is_killed_too() -> None:
 def test_pythons_that_open_no_files_in_memory_have_templates_too(scratch, monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's
     with two_workers(scratch) as pool:
-        assert len({*(psutil.Process(pid).ppid() for pid in clean_ones(pool))}) == 1
+        assert len({*(psutil.Process(pid).ppid() for pid in spare_pids(pool))}) == 1
 
 
 def _session(index: int, item: Any) -> Any:

@@ -57,7 +57,7 @@ class Crowd(MemoryRoom, OneProcessor):
         self.workers = [Worker(next(self.numbers)) for _ in range(workers)]
         self.limit_bytes, self.late_s, self.now_s = limit_mb * MIB, late_s, 1.0
         self.bytes_per_s = gib_per_s * 2**30
-        self.of_others_bytes = 0
+        self.other_bytes = 0
         self.least_left_mb = math.inf
 
     @property
@@ -65,7 +65,7 @@ class Crowd(MemoryRoom, OneProcessor):
         return next(copy(self.numbers)) - 1 - len(self.workers)
 
     def look(self) -> Room:
-        used = sum(worker.used_bytes for worker in self.workers) + self.of_others_bytes
+        used = sum(worker.used_bytes for worker in self.workers) + self.other_bytes
         return Room(int(self.limit_bytes - used), self.limit_bytes)
 
     def find_largest(self, workers: Collection[int], processes: Collection[int]) -> Greediest:
@@ -141,14 +141,14 @@ def test_workers_can_stay_just_below_the_limit_and_all_run() -> None:
 def test_a_worker_is_not_ended_for_the_memory_of_others() -> None:
     crowd = Crowd(1, 2048, 1, 0.002)
     crowd.workers[0].most_bytes = 20 * MIB
-    crowd.of_others_bytes = LIMIT - 21 * MIB
+    crowd.other_bytes = LIMIT - 21 * MIB
     assert crowd.live(5).ended == 0
     assert not crowd.workers[0].is_stopped
 
 
 def test_workers_that_waited_go_on_one_by_one() -> None:
     crowd = Crowd(4, 512, 0, 0)
-    crowd.of_others_bytes = 350 * MIB
+    crowd.other_bytes = 350 * MIB
     oom_kill, *others = crowd.workers
     oom_kill.used_bytes = 150 * MIB
     guard = Warden(crowd, lambda: crowd.now_s, crowd.find_largest, crowd)
@@ -241,11 +241,11 @@ def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(st
 
 
 SCORES = """
-from map_reduce.workers.child.worker import _volunteer
+from map_reduce.workers.child.worker import _raise_oom_score
 path = "/proc/self/oom_score_adj"
 with open(path, "w") as file:
     file.write("900")
-_volunteer()
+_raise_oom_score()
 with open(path) as file:
     print(file.read(), end="")
 """
@@ -253,5 +253,7 @@ with open(path) as file:
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="other systems have no scores")
 def test_the_kernel_prefers_workers_also_of_a_node_with_a_high_score_as_in_kubernetes() -> None:
-    said = subprocess.run([sys.executable, "-c", SCORES], capture_output=True, text=True).stdout
-    assert int(said) == 1000
+    output_text = subprocess.run(
+        [sys.executable, "-c", SCORES], capture_output=True, text=True
+    ).stdout
+    assert int(output_text) == 1000

@@ -50,10 +50,10 @@ def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> 
 
         def is_ahead_twice() -> bool:
             job = f"job {len(drawn)}"
-            told = run(pool, about, [0], job_id=job)
+            reported = run(pool, about, [0], job_id=job)
             pool.stop(job)
-            drawn.extend(told["drawn"])
-            was_ahead.extend(told["is ahead"])
+            drawn.extend(reported["drawn"])
+            was_ahead.extend(reported["is ahead"])
             return was_ahead[-2:] == [True, True]
 
         wait_for(is_ahead_twice)
@@ -85,9 +85,9 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
 
         def is_ahead(imports: bytes, mark: str) -> bool:
             job = f"job {next(jobs)}"
-            told = run(pool, about, [0], job_id=job, functions=functions(imports, mark))
+            reported = run(pool, about, [0], job_id=job, functions=functions(imports, mark))
             pool.stop(job)
-            ((begins_with_it, seen),) = told["ahead"]
+            ((begins_with_it, seen),) = reported["ahead"]
             assert seen == mark
             return bool(begins_with_it)
 
@@ -210,13 +210,13 @@ for _ in range(2):
     os.wait()
 """
     path = os.pathsep.join([str(tmp_path), *sys.path])
-    told = subprocess.run(
+    reported = subprocess.run(
         [sys.executable, "-c", code],
         env={**os.environ, "PYTHONPATH": path},
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    (loaded, fair), (loaded_too, other) = (line.split() for line in told.splitlines())
+    (loaded, fair), (loaded_too, other) = (line.split() for line in reported.splitlines())
     assert float(loaded) == float(loaded_too) == random.Random(6).random()
     assert fair != other

@@ -20,7 +20,6 @@ from worker_orders import (
     NODE,
     WAIT_S,
     Gate,
-    clean_ones,
     files_in,
     forever,
     kill_idle,
@@ -29,6 +28,7 @@ from worker_orders import (
     process_pool,
     result_of,
     run,
+    spare_pids,
     start,
     telling,
     the_list,
@@ -41,7 +41,7 @@ from worker_orders import (
 
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.workers.pool import handle, idle, spawner
+from map_reduce.workers.pool import handle, idle
 from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 from map_reduce.workers.protocol import Assignment, Made
@@ -337,11 +337,11 @@ def test_closing_at_once_is_fine(scratch: Path) -> None:
 
 def test_processes_start_when_there_is_work_for_them(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch, slots=3) as pool:
-        assert len(clean_ones(pool)) == 1
+        assert len(spare_pids(pool)) == 1
         for running in (1, 2):
             start(pool, order(telling(gate, forever), [0]))
             gate.wait()
-            assert len(clean_ones(pool)) == running
+            assert len(spare_pids(pool)) == running
             assert len(workers_of()) == 2 * running
 
 
@@ -354,8 +354,8 @@ def test_processes_without_work_end_when_memory_is_short(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with process_pool(scratch) as pool:
-        waiting, clean = process_of(pool), clean_ones(pool)
-        monkeypatch.setattr(spawner, "is_crowded", lambda room: True)
+        waiting, clean = process_of(pool), spare_pids(pool)
+        monkeypatch.setattr(idle, "is_crowded", lambda room: True)
         wait_until_gone(waiting)
         wait_until_gone(*clean)
         assert process_of(pool) not in (waiting, *clean)
@@ -364,10 +364,10 @@ def test_processes_without_work_end_when_memory_is_short(
 def test_all_processes_start_if_work_is_expected(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         pool.expect()
-        pids = clean_ones(pool)
+        pids = spare_pids(pool)
         assert len(pids) == 3
         pool.expect()
-        assert clean_ones(pool) == pids
+        assert spare_pids(pool) == pids
         assert process_of(pool) in pids
 
 
@@ -386,12 +386,12 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
             raise OSError("too many open files")
         begin(child, *given)
 
-    def telling_of_it(*given: Any) -> handle.Child:
+    def recording_start(*given: Any) -> handle.Child:
         is_wanted.set()
         return for_a_slot(*given)
 
     monkeypatch.setattr(handle.Child, "__init__", slowly)
-    monkeypatch.setattr(idle.Reserve, "start", telling_of_it)
+    monkeypatch.setattr(idle.Reserve, "start", recording_start)
     with process_pool(scratch) as pool:
         assert is_starting.wait(WAIT_S)
         assert process_of(pool)
@@ -535,7 +535,7 @@ def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) 
         with pool._lock:
             assert pool._idle._refill_at_s() == math.inf
         pool.stop("job")
-        assert not at_work & {*clean_ones(pool)}
+        assert not at_work & {*spare_pids(pool)}
 
 
 def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(

@@ -75,8 +75,8 @@ def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path)
 def test_a_trace_about_a_record_is_read_back(
     phase: str, position: int, begun_s: float, where: str, record: str
 ) -> None:
-    noted = Noted(phase, position, begun_s, where, record)
-    assert Noted.parse(noted.text()) == noted
+    entry = Noted(phase, position, begun_s, where, record)
+    assert Noted.parse(entry.text()) == entry
 
 
 @pytest.mark.parametrize("text", ["", "item 3", "map\0x\01.0\0where\0", "map\01\0", "\0\0\0\0"])
@@ -85,7 +85,7 @@ def test_a_text_that_names_no_record(text: str) -> None:
 
 
 def test_a_long_place_is_cut_and_the_record_still_reported() -> None:
-    noted = Noted("map", 3, 1.0, "x" * 5000, "'r'")
-    read = Noted.parse(noted.text())
+    entry = Noted("map", 3, 1.0, "x" * 5000, "'r'")
+    read = Noted.parse(entry.text())
     assert read is not None
     assert (read.where, read.record) == ("x" * 1000, "'r'")

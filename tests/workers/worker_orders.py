@@ -276,7 +276,7 @@ def descriptors() -> set[str]:
     return found
 
 
-def clean_ones(pool: ProcessWorkerPool) -> list[int]:
+def spare_pids(pool: ProcessWorkerPool) -> list[int]:
     """The processes that are ready for the next jobs, once there are as many as are wanted."""
     idle_workers = pool._idle
     wait_for(lambda: len(idle_workers._spares) >= idle_workers._spares_wanted)
@@ -293,12 +293,16 @@ def files_in(scratch: Path) -> list[Path]:
 def process_pool(scratch: Path, slots: int = 1, **more: Any) -> Iterator[ProcessWorkerPool]:
     """A pool; that it leaves nothing is checked at the end."""
     before = descriptors()
-    of_pool = {name: more.pop(name) for name in ("tasks_per_worker_max", "warm") if name in more}
+    pool_processes = {
+        name: more.pop(name) for name in ("tasks_per_worker_max", "warm") if name in more
+    }
     in_script = more.pop("in_script", False)
     worker_spawner = Births(
         Launch(NODE, more.pop("hash_seed", 0), scratch, **more), in_script=in_script
     )
-    pool = ProcessWorkerPool(slots, worker_spawner, **{"tasks_per_worker_max": 1000, **of_pool})
+    pool = ProcessWorkerPool(
+        slots, worker_spawner, **{"tasks_per_worker_max": 1000, **pool_processes}
+    )
     try:
         yield pool
     finally:

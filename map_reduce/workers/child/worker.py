@@ -37,14 +37,7 @@ from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, P
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
 from map_reduce.execution.work_stealing import LOOK_AFTER_S
-from map_reduce.messages.work import (
-    Failed,
-    MapOutput,
-    Outcome,
-    ReduceOutput,
-    Rest,
-    Sampled,
-)
+from map_reduce.messages.work import Failed, MapOutput, Outcome, ReduceOutput, Rest, Sampled
 from map_reduce.pickling import HERE, arrival
 from map_reduce.util.machine import frame_of, signal_at_end
 from map_reduce.util.native import compiled
@@ -168,13 +161,13 @@ class WorkerProcess:
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
         tracker.begins_anew = partial(self._output.mark, AGAIN)
-        note: Note | None = None
+        trace: Note | None = None
         small = bytearray()
         mb_max = lower_of(run.order.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
-                note = Note(note_in(run.folder, run.number))
-                tracker.note = _trace_callback(note)
+                trace = Note(note_in(run.folder, run.number))
+                tracker.note = _trace_callback(trace)
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
             self._memory_limit = MemoryBound(mb_max)
             bound = bound_of(mb_max, self._limits.slots)
@@ -201,8 +194,8 @@ class WorkerProcess:
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = escaped(error, run.order.attempt, self._node, mb_max), None
         self._running = None
-        if note is not None:
-            note.close()
+        if trace is not None:
+            trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
         recycle = _flush() or leftovers.reason_to_recycle() or self._reason_to_recycle(outcome)
@@ -302,10 +295,10 @@ def _build_report(run: Run, tracker: Tracker, written: int) -> Report:
     return Report(run.number, tracker.records, tracker.bytes_in, current, written)
 
 
-def _trace_callback(note: Note) -> Callable[[str, int, str, str], None]:
+def _trace_callback(trace: Note) -> Callable[[str, int, str, str], None]:
     def write(phase: str, position: int, where: str, record: str) -> None:
-        noted = Noted(phase, position, time.monotonic(), where, record)
-        note.write(noted.text() if phase else "")
+        entry = Noted(phase, position, time.monotonic(), where, record)
+        trace.write(entry.text() if phase else "")
 
     return write
 

@@ -1,10 +1,9 @@
 """Requests worker processes from a fork server.
 
-A new interpreter needs about 50 ms of processor time to
-import what a worker needs. A fork of one that has done so needs 2 ms, and shares its memory. So a
-pool starts one interpreter, the fork server, which only imports and then forks on request. It has
-one thread and never runs user code, so its forks are as good as new. Its own code is in
-``workers/child/forkserver.py``.
+A new interpreter needs about 50 ms of processor time to import what a worker needs. A fork of one
+that has done so needs 2 ms, and shares its memory. So a pool starts one interpreter, the fork
+server, which only imports and then forks on request. It has one thread and never runs user code, so
+its forks are as good as new. Its own code is in ``workers/child/forkserver.py``.
 
 Each worker process has a *handle*: a socket between the fork server, its parent, and its slot. So
 slots never wait for one another::
@@ -47,11 +46,7 @@ from map_reduce.workers.forkserver_protocol import (
 )
 from map_reduce.workers.interpreter import Beginning, inherited
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.sockets import (
-    Socket,
-    message_pair,
-    send_descriptors,
-)
+from map_reduce.workers.sockets import Socket, message_pair, send_descriptors
 
 BIRTH_WAIT_S = 20.0
 
@@ -143,10 +138,10 @@ class Template:
         Raises:
             OSError: the fork server has ended, or has too many requests.
         """
-        handle, theirs = message_pair()
-        with contextlib.ExitStack() as undo, contextlib.closing(theirs):
+        handle, server_end = message_pair()
+        with contextlib.ExitStack() as undo, contextlib.closing(server_end):
             undo.callback(handle.close)
-            descriptors = [theirs.fileno(), connection, lifeline, errors]
+            descriptors = [server_end.fileno(), connection, lifeline, errors]
             send_descriptors(self._requests, FORK, descriptors)
             undo.pop_all()
         return Forked(self, handle)

@@ -26,10 +26,7 @@ from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, Forked
 from map_reduce.workers.pool.output_reader import OutputReader
 from map_reduce.workers.pool.spawner import Births
 from map_reduce.workers.protocol import Assignment, JobKey
-from map_reduce.workers.sockets import (
-    stream_pair,
-    until_hangup,
-)
+from map_reduce.workers.sockets import stream_pair, until_hangup
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
@@ -66,13 +63,13 @@ class Child:
         self._outgoing = bytearray()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self._output_file = undo.enter_context(unnamed_file(spawner.launch.scratch))
-            self.socket, theirs = stream_pair()
+            self.socket, child_end = stream_pair()
             undo.callback(self.socket.close)
-            child_ends.callback(theirs.close)
+            child_ends.callback(child_end.close)
             lifeline, self._lifeline = os.pipe()
             child_ends.callback(os.close, lifeline)
             undo.callback(os.close, self._lifeline)
-            descriptors = theirs.fileno(), lifeline, self._output_file.fileno()
+            descriptors = child_end.fileno(), lifeline, self._output_file.fileno()
             self._process = spawner.start(*descriptors, imports)
             undo.pop_all()
         self.socket.setblocking(False)

@@ -321,9 +321,9 @@ class Slot:
             if worker.closed:
                 position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
-                how = self._end_worker()
+                cause_of_exit = self._end_worker()
                 return crashes.died(
-                    task.order, self._launch.node, how, worker.killed, position
+                    task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
             if time.monotonic() >= deadline_s:
                 position = _last_position(task, folder)
@@ -398,12 +398,12 @@ class Slot:
 
     def _acquire_worker(self, task: Assignment) -> Failed | None:
         """Get a process that can run the attempt. Returns a failure if none starts."""
-        why = ""
+        reason = ""
         for _ in range(START_TRIES):
             try:
                 worker = self._worker or self._take_worker(task)
             except OSError as error:
-                why = str(error)
+                reason = str(error)
                 continue
             wait_s = IMPORT_WAIT_S if worker.awaits_packages else START_WAIT_S
             deadline_s = time.monotonic() + wait_s
@@ -414,9 +414,9 @@ class Slot:
             if worker.ready and not worker.closed:
                 return None
             late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "
-            why = late + worker.startup_output()
-            why += f" ({self._end_worker()})"
-        return crashes.not_started(task.order, self._launch.node, START_TRIES, why)
+            reason = late + worker.startup_output()
+            reason += f" ({self._end_worker()})"
+        return crashes.not_started(task.order, self._launch.node, START_TRIES, reason)
 
     @property
     def pid(self) -> int | None:
@@ -443,10 +443,10 @@ class Slot:
         if self._worker is None:
             return ""
         worker, self._worker, self._sent_ahead = self._worker, None, None
-        how = worker.end()
+        cause_of_exit = worker.end()
         with self._lock:
             self._idle.has_ended(worker)
-        return how
+        return cause_of_exit
 
     def _recycle_after(self, task: Assignment, last: Ended) -> None:
         """Discard the process if the ended attempt must be its last."""
@@ -472,5 +472,5 @@ def _poll_timeout_ms(timeout_s: float) -> int:
 
 
 def _last_position(task: Assignment, folder: Path) -> crashes.AttemptPosition:
-    noted = trace_file.Noted.parse(trace_file.read_note(note_in(folder, task.number)))
-    return crashes.AttemptPosition(noted, task.current, task.records)
+    entry = trace_file.Noted.parse(trace_file.read_note(note_in(folder, task.number)))
+    return crashes.AttemptPosition(entry, task.current, task.records)

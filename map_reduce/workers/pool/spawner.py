@@ -293,11 +293,11 @@ class Births:
             fork_server.disown()
 
     def _fork_servers(self) -> list[Template]:
-        of_packages = [
+        preloaded = [
             fork_server for entry in self._preloads.values() for fork_server in entry.fork_servers()
         ]
         general = [] if self._fork_server is None else [self._fork_server]
-        return [*general, *of_packages, *self._retired]
+        return [*general, *preloaded, *self._retired]
 
     def _general_server(self, prestarted: Beginning | None = None) -> Template | None:
         """The fork server to fork from, or None if there can be none. Call with the lock held."""
@@ -330,10 +330,10 @@ class Births:
 
     def _give_up(self, fork_server: Template, status: int) -> None:
         self._possible = False
-        how, why = exit_in_words(status), fork_server.error_output()
+        cause_of_exit, output = exit_in_words(status), fork_server.error_output()
         log.warning(
             "worker processes start without a fork server, which is slower: the fork server %s: %s",
-            how,
-            why,
+            cause_of_exit,
+            output,
         )
         self._retire(fork_server)
