@@ -242,7 +242,7 @@ class EnginePool:
         self._events.put(partial(self._ended, task, call, future))
 
     def _build_call(self, task: Assignment) -> EngineCall:
-        """Build the call for a task. Raises Lacking."""
+        """Build the call for a task. Raises UploadNeeded."""
         order, local, work = task.order, task.local, task.order.work
         slices: list[Slice] = []
         passed: tuple[bytes, ...] = ()

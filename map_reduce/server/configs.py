@@ -326,8 +326,8 @@ class NodeConfig(_Settings):
     metrics_address: str = _setting(
         "",
         "METRICS_ADDRESS",
-        description="address that serves /metrics and /health: HOST:PORT, or a port on loopback; unset: "
-        "none",
+        description="address that serves /metrics and /health: HOST:PORT, or a port on loopback; "
+        "unset: none",
     )
 
     def __post_init__(self) -> None:

@@ -113,7 +113,7 @@ def serve(
         allocator = Allocator()
         while not (stop.wait(0.1) or node.stop_requested.is_set()):
             allocator.trim_if_due(time.monotonic())
-        end_within(stop_s_max(config))
+        exit_within(stop_s_max(config))
 
 
 def stop_s_max(config: NodeConfig) -> float:
@@ -121,7 +121,7 @@ def stop_s_max(config: NodeConfig) -> float:
     return 2 * config.handover_s_max + END_S_MAX
 
 
-def end_within(seconds: float) -> None:
+def exit_within(seconds: float) -> None:
     """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill
     it soon after, and report a failure."""
 

@@ -388,7 +388,7 @@ def connect(
     """Connect as a client to the first of ``addresses`` that answers.
 
     Its nodes can run another version of Python. They answer all requests, but functions and results
-    can only be sent between equal minor versions, so check ``Access.python`` before sending any.
+    can only be sent between equal minor versions, so check ``Session.python`` before sending any.
 
     Raises:
         NoNodeError: see :func:`first_answer`; the message has all addresses and errors.

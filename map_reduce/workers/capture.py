@@ -5,8 +5,8 @@ the process ends, the output of libraries and child processes is included, and n
 reader. The file of standard error also contains *marks*, each with the length of the other file at
 that moment. They give the order of the two streams, and show these events::
 
-    LOADS … LOADED     the functions of the job are loaded
-    AGAIN              the attempt starts over, and can print the same again
+    LOADING … LOADED   the functions of the job are loaded
+    RESTARTED          the attempt starts over, and can print the same again
 
 When an attempt ends, the process reports the length of the file with the marks, so the node knows
 which lines are the attempt's. ``pool/output_reader.py`` reads the files.

@@ -2,8 +2,8 @@
 
 ``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries
 (SOCK_SEQPACKET). First the fork server gets its options, separated by NULs: the lines of
-``Launch.arguments`` and, if there are modules to preload, environment variables in JSON, and these
-modules. Every later message is a letter, and for some a number in digits.
+``LaunchSettings.arguments`` and, if there are modules to preload, environment variables in JSON,
+and these modules. Every later message is a letter, and for some a number in digits.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ import pytest
 
 WAITS = """
 import threading
-from map_reduce.server.serve import end_within
-end_within(0.1)
+from map_reduce.server.serve import exit_within
+exit_within(0.1)
 threading.Event().wait()
 """
 

@@ -199,12 +199,12 @@ def test_generators_with_a_seed_keep_it(tmp_path: Path) -> None:
     )
     code = """
 import os
-from map_reduce.workers.child import forkserver
-forkserver.import_ahead(["no_such_module", "dice"])
+from map_reduce.workers.child import preload
+preload.preload_modules(["no_such_module", "dice"])
 import dice
 for _ in range(2):
     if not os.fork():
-        forkserver.draw_anew()
+        preload.reseed_generators()
         os.write(1, f"{dice.loaded.random()} {dice.fair.random()}\\n".encode())
         os._exit(0)
     os.wait()

@@ -25,7 +25,7 @@ import msgspec
 
 from map_reduce.util.environment import set_variables
 from map_reduce.util.machine import MemoryRoom, memory_of
-from map_reduce.workers.child.preload import draw_anew, import_ahead, is_alone
+from map_reduce.workers.child.preload import is_fork_safe, preload_modules, reseed_generators
 from map_reduce.workers.child.worker import LaunchOptions, die_with, work
 from map_reduce.workers.exit_status import EXIT_NOT_ALONE, EXIT_NOT_BORN
 from map_reduce.workers.forkserver_protocol import (
@@ -209,7 +209,7 @@ class TemplateProcess:
             for inherited in (self._requests, handle, *others):
                 inherited.close()
             if self._has_packages:
-                draw_anew()
+                reseed_generators()
             work(connection, lifeline, self._options)
         except BaseException:  # noqa: BLE001  it must not continue as the fork server
             sys.excepthook(*sys.exc_info())
@@ -242,7 +242,7 @@ def _is_silent(handle: Socket) -> bool:
 
 
 def _exit_unless_fork_safe() -> None:
-    if not is_alone():
+    if not is_fork_safe():
         print("it has started threads", file=sys.stderr)
         os._exit(EXIT_NOT_ALONE)
 
@@ -258,7 +258,7 @@ def main() -> None:
     arguments, variables, packages = setup.split("\0")
     if packages:
         set_variables(msgspec.json.decode(variables), whole=False)
-        import_ahead(packages.split())
+        preload_modules(packages.split())
         _exit_unless_fork_safe()
     options = LaunchOptions.read(arguments.split("\n"))
     TemplateProcess(sock, lifeline, options, has_packages=bool(packages)).serve()

@@ -27,7 +27,7 @@ _generators: list[Any] = []
 """Random generators that packages have made without a seed."""
 
 
-def import_ahead(names: Sequence[str]) -> None:
+def preload_modules(names: Sequence[str]) -> None:
     """Import these modules, as far as possible, and let their threads end."""
     import random  # late: most fork servers import no packages
 
@@ -52,7 +52,7 @@ def import_ahead(names: Sequence[str]) -> None:
     os.waitpid(pid, 0)
 
 
-def is_alone() -> bool:
+def is_fork_safe() -> bool:
     """Whether this process can fork safely: no thread is left that a fork would miss."""
     threads = os.listdir("/proc/self/task")
     if len(threads) == 1:
@@ -69,7 +69,7 @@ def _thread_name(thread: str) -> str:
         return ""
 
 
-def draw_anew() -> None:
+def reseed_generators() -> None:
     """In a fork: give the packages' random generators new seeds, as after an import."""
     for generator in _generators:
         generator.seed()

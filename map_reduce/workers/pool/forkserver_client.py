@@ -172,7 +172,7 @@ def _installed_at() -> tuple[int, ...]:
 
 
 class Forked:
-    """A worker process requested from a fork server (a :class:`.Process`). Used by one thread."""
+    """A worker process requested from a fork server (a ``SpawnedProcess``). Used by one thread."""
 
     def __init__(self, fork_server: Template, handle: Socket) -> None:
         self._fork_server = fork_server
