@@ -183,8 +183,8 @@ def workers_of(node: int | None = None) -> list[psutil.Process]:
     found = []
     for child in children_of(node):
         with contextlib.suppress(psutil.NoSuchProcess):  # just ended, or not reaped yet
-            is_template = any("forkserver" in word for word in child.cmdline())
-            found += child.children() if is_template else [child]
+            is_fork_server = any("forkserver" in word for word in child.cmdline())
+            found += child.children() if is_fork_server else [child]
     return found
 
 
