@@ -27,8 +27,8 @@ from pathlib import Path
 from lib import measure, words
 from lib.namespaces import Host, network
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.job import Files
-from map_reduce.session.local_cluster import this_program
+from map_reduce.files import Files
+from map_reduce.session.node_process import this_program
 
 NODES = 3
 NODE = this_program()

@@ -12,7 +12,7 @@ import sys
 
 from lib import measure, words
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.job import Files
+from map_reduce.files import Files
 
 
 def main(path: str) -> None:

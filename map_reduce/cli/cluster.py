@@ -7,7 +7,7 @@ import argparse
 from map_reduce.cli.init_process import let_node_be_second
 from map_reduce.client.cluster.status import stop_cluster
 from map_reduce.errors import ConfigError
-from map_reduce.session.local_cluster import run_detached, run_in_foreground
+from map_reduce.session.cluster_command import run_detached, run_in_foreground
 
 
 def start_cluster(options: argparse.Namespace) -> int:

@@ -10,12 +10,8 @@ from pathlib import Path
 from map_reduce.client.cluster.ring_report import report_of_ring
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.discovery import (
-    ClusterFile,
-    credentials,
-    read_cluster_file,
-    write_cluster_file,
-)
+from map_reduce.server.discovery import ClusterFile, read_cluster_file, write_cluster_file
+from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access, connect
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.environment import cluster_file_path

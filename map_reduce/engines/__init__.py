@@ -1,4 +1,4 @@
-"""Runs jobs on other clusters: Dask, Ray, Spark, executors, or an engine of the user's own.
+"""Defines the interface through which jobs run on another cluster, such as Dask, Ray or Spark.
 
     your script                                          the engine's workers
     ServerInterface ── embedded node ── EnginePool ── submit ──▶ host.py ── worker processes
@@ -51,8 +51,8 @@ class EngineCall(NamedTuple):
 
 
 class Returned(NamedTuple):
-    """The result of a call. ``kept`` refers to the bytes that stay. The engine can delete them when
-    no reference is left."""
+    """The result of a call. ``told`` is the reply that is sent to this process. ``kept`` refers to
+    the bytes that stay in the engine, which can delete them when no reference is left."""
 
     told: bytes
     kept: Any
@@ -77,7 +77,7 @@ class Engine(Protocol):
 
 
 class ExecutorEngine:
-    """Runs calls on an executor. Bytes that they keep are here (the ``Engine`` port).
+    """An :class:`Engine` that runs calls on an executor. Bytes that they keep stay in this process.
 
     Args:
         executor: the executor; it stays open.
@@ -95,11 +95,11 @@ class ExecutorEngine:
 
     def _submit(self, call: EngineCall) -> Future[Returned]:
         data = [kept[first:last] for kept, first, last in call.slices]
-        return self._executor.submit(_carry_out, call.function, call.argument, data)
+        return self._executor.submit(_execute, call.function, call.argument, data)
 
     def close(self) -> None:
         """Does nothing: the executor belongs to the user."""
 
 
-def _carry_out(function: EngineFunction, argument: bytes, data: Sequence[bytes]) -> Returned:
+def _execute(function: EngineFunction, argument: bytes, data: Sequence[bytes]) -> Returned:
     return Returned(*function(argument, data))

@@ -1,8 +1,8 @@
-"""Opens an engine from the user's address or object, and runs an embedded node's attempts on it.
+"""Runs the attempts of an embedded node on an engine.
 
     submit ──▶ batch ──▶ Engine.submit ──▶ host.attempt on some worker
                              │
-    ended(outcome) ◀── told ─┴─ kept: the output of a map, for the reduce tasks that read it
+    ended(outcome) ◀─ reply ─┴─ kept: the output of a map, for the reduce tasks that read it
 
 One thread talks to the engine and to the node. Requests of other threads are events for it.
 Attempts that come shortly after one another are sent to the engine together, since some engines
@@ -14,14 +14,12 @@ engine until its job is over.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError, Executor, Future
-from contextlib import ExitStack
+from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -29,10 +27,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce._version import PYTHON, VERSION
-from map_reduce.engines import Engine, EngineCall, ExecutorEngine, Returned, Slice, host
+from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
 from map_reduce.engines.search import Search, Sites
-from map_reduce.errors import ClusterError, ConfigError, Refused
+from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
     BlockItems,
     BlockText,
@@ -48,15 +45,10 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.identifiers import Address
-from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.worker_pool import Elsewhere, Workplace
-from map_reduce.session.cluster import Access
-from map_reduce.session.embedded import embed_with
-from map_reduce.util.fs import Scratch
 from map_reduce.workers.protocol import Assignment, matches
 
 GATHER_S = 0.003
+
 GATHER_S_MAX = 0.03
 """Attempts are sent to the engine if none has followed for this time, or after the longer one."""
 
@@ -77,7 +69,7 @@ class Kept(NamedTuple):
 
 
 class Lacking(Exception):
-    """The engine needs some bytes before an attempt can begin."""
+    """Raised if shared input must be uploaded to the engine before an attempt can begin."""
 
     def __init__(self, name: str, path: Path) -> None:
         super().__init__(name)
@@ -86,7 +78,7 @@ class Lacking(Exception):
 
 
 class EnginePool:
-    """Runs attempts on an engine (the ``WorkerPool`` port); map outputs stay there.
+    """Runs attempts on an engine (a ``WorkerPool``); map outputs stay there.
 
     Args:
         engine: the engine, which is closed with the pool.
@@ -108,15 +100,15 @@ class EnginePool:
         # Only the thread uses the rest.
         self._batch: list[Assignment] = []
         self._kept: dict[str, Kept] = {}
-        self._lacking: dict[str, list[Assignment]] = {}  # tasks that wait for bytes under way
+        self._awaiting_upload: dict[
+            str, list[Assignment]
+        ] = {}  # tasks that wait for bytes under way
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
 
-    # -------------------------------------------------------------- the port
-
     def submit(self, task: Assignment) -> None:
-        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records and
-        printed lines arrive only with its end.
+        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records
+        and printed lines arrive only with its end.
         """
         with self._lock:
             if self._closed:
@@ -129,18 +121,19 @@ class EnginePool:
         """Does nothing: the engine already has its workers."""
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """See the port. If only the job is given, it is over, and the engine forgets its data."""
+        """Cancel matching attempts. If only the job is given, it is over, and the engine forgets
+        its data."""
         with self._lock:
             stopped = {
-                one: future
-                for one, future in self._tasks.items()
-                if matches(one.order.attempt, job_id, *further)
+                task: future
+                for task, future in self._tasks.items()
+                if matches(task.order.attempt, job_id, *further)
             }
-            for one, future in stopped.items():
-                one.stopped = True
-                del self._tasks[one]
+            for task, future in stopped.items():
+                task.stopped = True
+                del self._tasks[task]
                 if future is not None:
-                    self._events.put(partial(_cancel, one, future))
+                    self._events.put(partial(_cancel, task, future))
         if not further:
             self._events.put(partial(self._forget, job_id))
 
@@ -175,20 +168,16 @@ class EnginePool:
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 
-    # -------------------------------------------------------------- not part of the port
-
     def sees(self, files: Sequence[FileStamp]) -> bool:
         """Whether the engine's workers see the same files. Asks as many workers as can answer at
         once. False if they do not answer."""
-        call = EngineCall(host.look, msgspec.msgpack.encode(tuple(files)))
+        call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
-            looks = self._engine.submit([call] * min(self._engine.slots, 16))
-            return all(look.result(LOOK_S_MAX).told for look in looks)
+            checks = self._engine.submit([call] * min(self._engine.slots, 16))
+            return all(check.result(LOOK_S_MAX).told for check in checks)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return False
-
-    # -------------------------------------------------------------- the thread
 
     def _run(self) -> None:
         since_s = 0.0
@@ -196,7 +185,7 @@ class EnginePool:
             try:
                 event = self._events.get(timeout=GATHER_S if self._batch else None)
             except Empty:
-                self._begin()
+                self._send_batch()
                 continue
             if event is None:
                 return
@@ -207,9 +196,9 @@ class EnginePool:
             except Exception:  # noqa: BLE001  the thread must continue
                 _log.exception("an event of an engine could not be processed")
             if self._batch and time.monotonic() - since_s > GATHER_S_MAX:
-                self._begin()
+                self._send_batch()
 
-    def _begin(self) -> None:
+    def _send_batch(self) -> None:
         """Send the collected attempts to the engine."""
         tasks, calls = [], []
         batch, self._batch[:] = [*self._batch], []
@@ -217,10 +206,10 @@ class EnginePool:
             if task.stopped:
                 continue
             try:
-                calls.append(self._call_for(task))
+                calls.append(self._build_call(task))
                 tasks.append(task)
-            except Lacking as lacking:
-                self._lend(lacking, task)
+            except Lacking as needed:
+                self._upload(needed, task)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
                 self._failed(task, error)
         if not tasks:
@@ -252,19 +241,19 @@ class EnginePool:
         """Called by a thread of the engine."""
         self._events.put(partial(self._ended, task, call, future))
 
-    def _call_for(self, task: Assignment) -> EngineCall:
-        """Build the call for a task. Raises Lacking."""
+    def _build_call(self, task: Assignment) -> EngineCall:
+        """Build the call for a task. Raises UploadNeeded."""
         order, local, work = task.order, task.local, task.order.work
         slices: list[Slice] = []
         passed: tuple[bytes, ...] = ()
         if local.functions is not None:
             assert order.functions.ref is not None
-            slices.append(self._lent(order.functions.ref.name, local.functions))
+            slices.append(self._uploaded_slice(order.functions.ref.name, local.functions))
         if local.split is not None:
             assert isinstance(work, MapWork | WholeWork)
             split = work.split
             if isinstance(split, BlockItems | BlockText) and split.lasting:
-                slices.append(self._lent(split.ref.name, local.split))
+                slices.append(self._uploaded_slice(split.ref.name, local.split))
             else:
                 passed = (local.split.read_bytes(),)
         if isinstance(work, ReduceWork):
@@ -285,40 +274,40 @@ class EnginePool:
         stop = partial(host.stop, order.attempt)
         return EngineCall(host.attempt, msgspec.msgpack.encode(hosted), tuple(slices), stop)
 
-    def _lent(self, name: str, path: Path) -> Slice:
-        """Data that several attempts read."""
+    def _uploaded_slice(self, name: str, path: Path) -> Slice:
+        """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
         if name not in self._kept:
             raise Lacking(name, path)
         return self._kept[name].slice()
 
-    def _lend(self, lacking: Lacking, task: Assignment) -> None:
-        """Let the task wait until the engine has the bytes."""
-        waiting = self._lacking.setdefault(lacking.name, [])
+    def _upload(self, needed: Lacking, task: Assignment) -> None:
+        """Upload shared input, and let the task wait until the engine has it."""
+        waiting = self._awaiting_upload.setdefault(needed.name, [])
         waiting.append(task)
         if len(waiting) > 1:
             return
         try:
-            data = lacking.path.read_bytes()
+            data = needed.path.read_bytes()
             future = self._engine.submit([EngineCall(host.keep, data)])[0]
-        except Exception as error:  # noqa: BLE001  as above
-            self._lent_in_vain(lacking.name, error)
+        except Exception as error:  # noqa: BLE001  an engine can raise anything
+            self._upload_failed(needed.name, error)
             return
 
         def arrived(future: Future[Returned]) -> None:
-            self._events.put(partial(self._has_lent, lacking.name, len(data), future))
+            self._events.put(partial(self._upload_done, needed.name, len(data), future))
 
         future.add_done_callback(arrived)
 
-    def _has_lent(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
+    def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
             self._kept[name] = Kept(future.result().kept, size_bytes)
-        except (Exception, CancelledError) as error:  # noqa: BLE001  as above
-            self._lent_in_vain(name, error)
+        except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
+            self._upload_failed(name, error)
         else:
-            self._batch += self._lacking.pop(name, [])
+            self._batch += self._awaiting_upload.pop(name, [])
 
-    def _lent_in_vain(self, name: str, error: BaseException) -> None:
-        for task in self._lacking.pop(name, []):
+    def _upload_failed(self, name: str, error: BaseException) -> None:
+        for task in self._awaiting_upload.pop(name, []):
             self._failed(task, error)
 
     def _ended(self, task: Assignment, call: EngineCall | None, future: Future[Returned]) -> None:
@@ -330,7 +319,7 @@ class EnginePool:
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._failed(task, error)
             return
-        outcome, made = hosted.outcome, None
+        outcome, output = hosted.outcome, None
         self._sites.note(hosted.site)
         if call is not None and isinstance(outcome, Failed) and outcome.is_local:
             self._follow(task, None, Search(self._engine, self._sites, call, hosted).future)
@@ -340,24 +329,24 @@ class EnginePool:
             self._kept[name] = Kept(returned.kept, sum(outcome.sizes))
             outcome = msgspec.structs.replace(outcome, name=name)
         elif hosted.result is not None:
-            made = task.delivery(self._scratch)
-            made.write_bytes(hosted.result)
+            output = task.delivery(self._scratch)
+            output.write_bytes(hosted.result)
         if hosted.lines:
             task.wrote(hosted.lines)
-        self._report(task, outcome, made)
+        self._report(task, outcome, output)
 
     def _failed(self, task: Assignment, error: BaseException) -> None:
-        said = str(error) or "it was cancelled or lost"
-        what = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {said}"
-        self._report(task, Failed(Failure(ClusterError.__name__, what), retry=True), None)
+        reason = str(error) or "it was cancelled or lost"
+        message = f"the engine could not run {task.order.attempt}: {type(error).__name__}: {reason}"
+        self._report(task, Failed(Failure(ClusterError.__name__, message), retry=True), None)
 
-    def _report(self, task: Assignment, outcome: Outcome, made: Path | None) -> None:
+    def _report(self, task: Assignment, outcome: Outcome, output: Path | None) -> None:
         with self._lock:
             wanted = self._tasks.pop(task, self) is not self
         if wanted:
-            task.ended(outcome, made)
-        elif made is not None:
-            made.unlink()
+            task.ended(outcome, output)
+        elif output is not None:
+            output.unlink()
 
     def _forget(self, job_id: str) -> None:
         for name in [name for name in self._kept if names.job_of(name) == job_id]:
@@ -367,106 +356,3 @@ class EnginePool:
 def _cancel(task: Assignment, future: Future[Returned]) -> None:
     future.cancel()
     host.stop(task.order.attempt)  # if the engine runs its calls in this process
-
-
-# ------------------------------------------------------------------ opening an engine
-
-
-GREETED_S_MAX = 120.0
-"""An engine may have to start workers first."""
-
-
-def engine_of(given: Any) -> Engine:
-    """The engine at an address, or for an object of a cluster's library.
-
-    Raises:
-        ConfigError: this kind of engine is unknown, or its package is not installed.
-        NoNodeError: no cluster answers.
-    """
-    if isinstance(given, str):
-        kind, _, address = given.partition("://")
-        if kind == "dask" or (kind == "ray" and address):
-            Address.parse(address)  # raises a clear error if it is no address
-        return _opener(kind)(address)
-    if hasattr(given, "submit") and hasattr(given, "slots") and hasattr(given, "close"):
-        engine: Engine = given
-        return engine
-    if isinstance(given, Executor):
-        return ExecutorEngine(given)
-    family = type(given).__module__.partition(".")[0]
-    if family == "distributed":
-        from map_reduce.engines.on_dask import DaskEngine
-
-        return DaskEngine(given)
-    if family == "pyspark":
-        from map_reduce.engines.on_spark import SparkEngine
-
-        return SparkEngine(getattr(given, "sparkContext", given))
-    if getattr(given, "__name__", "") == "ray":
-        return _opener("ray")("")
-    raise ConfigError(
-        f"a {type(given).__name__} is not a cluster: pass an address, a Dask client, a Spark "
-        "session, the module ray, an executor, or your own engine"
-    )
-
-
-def _opener(kind: str) -> Callable[[str], Engine]:
-    try:
-        if kind == "dask":
-            from map_reduce.engines.on_dask import DaskEngine
-
-            return DaskEngine.at
-        if kind == "ray":
-            from map_reduce.engines.on_ray import RayEngine
-
-            return RayEngine.at
-        if kind == "spark":
-            from map_reduce.engines.on_spark import SparkEngine
-
-            return SparkEngine.at
-    except ImportError as error:
-        raise ConfigError(
-            f"{kind}:// needs a package that is not installed ({error}): "
-            f"pip install 'map-reduce[{kind}]'"
-        ) from error
-    raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
-
-
-def open_engine(given: Any) -> tuple[Access, str]:
-    """Start a node in this process whose tasks run on an engine. Also returns a description.
-
-    Raises:
-        ConfigError, NoNodeError: see :func:`engine_of`; or the engine's workers run another version
-            of Python or map-reduce.
-    """
-    engine = engine_of(given)
-    with ExitStack() as undo:
-        undo.callback(engine.close)
-        _greet(engine)
-        cluster, config = ClusterConfig.from_environment(), NodeConfig.from_environment()
-        scratch = Scratch()
-        undo.callback(scratch.close)
-        pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
-        undo.pop_all()  # from now on the pool and its node close them
-    workers = Workplace(scratch, pool, Elsewhere(engine.slots, pool.sees))
-    where = given if isinstance(given, str) else type(engine).__name__
-    config = dataclasses.replace(config, slots=pool.slots)
-    access = embed_with(workers, cluster, config)
-    return access, f"using {where}, {engine.slots} slots"
-
-
-def _greet(engine: Engine) -> None:
-    """Check that a worker runs the same versions as this process."""
-    advice = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
-    try:
-        told = engine.submit([EngineCall(host.greet, b"")])[0].result(GREETED_S_MAX).told
-    except Exception as error:  # engines can raise anything
-        raise ClusterError(
-            f"the engine's workers do not answer: {type(error).__name__}: {error}; {advice}"
-        ) from error
-    worker = msgpack_decoder(host.EngineWorker).decode(told)
-    if (worker.version, worker.python) != (VERSION, PYTHON):
-        raise ConfigError(
-            f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "
-            f"but this process runs {VERSION} and {PYTHON}; {advice}"
-        )

@@ -68,10 +68,7 @@ from map_reduce.execution.functions import (
 )
 from map_reduce.execution.map.builtin_maps import NotReadyMade, ReadySide, is_ready_made
 from map_reduce.execution.map.collectors import NotSums, SumSide, goes_by_pairs, pair_side_of
-from map_reduce.execution.map.mapper import (
-    MapSide,
-    NotPlain,
-)
+from map_reduce.execution.map.mapper import MapSide, NotPlain
 from map_reduce.execution.map.output import MapOutputWriter
 from map_reduce.execution.map.replay_buffer import Remembering, remembering
 from map_reduce.execution.map.sort_sample import sample_bounds

@@ -29,7 +29,8 @@ from map_reduce.client.inputs.kinds import local_path, matches
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
-from map_reduce.job import Files, Options, WholeFiles
+from map_reduce.files import Files, WholeFiles
+from map_reduce.job import Options
 from map_reduce.mrjob.commands import SentFiles, SetupCommands
 from map_reduce.mrjob.compat import jobconf_from_dict, variables_of
 from map_reduce.mrjob.job import MRJob

@@ -1,4 +1,4 @@
-"""Define all settings: default, environment variable, and limits.
+"""Defines the settings of clusters and nodes.
 
 ``ClusterConfig`` must be equal on all nodes of a ring and is checked when a node joins;
 ``NodeConfig`` may differ. Both are frozen values that callers pass. The environment is read once,
@@ -37,12 +37,23 @@ WORKER_MEMORY_MB_MIN = 128
 
 ENVIRONMENT_PREFIX = "MR_"
 
+Config = TypeVar("Config", bound="_Settings")
+
 
 def _setting(
-    default: Any, variable: str, low: float = -math.inf, high: float = math.inf, about: str = ""
+    default: Any,
+    variable: str,
+    low: float = -math.inf,
+    high: float = math.inf,
+    description: str = "",
 ) -> Any:
     """Return a dataclass field with its variable, limits (both allowed) and meaning."""
-    bounds = {"variable": ENVIRONMENT_PREFIX + variable, "low": low, "high": high, "about": about}
+    bounds = {
+        "variable": ENVIRONMENT_PREFIX + variable,
+        "low": low,
+        "high": high,
+        "about": description,
+    }
     if callable(default):
         return field(default_factory=default, metadata=bounds)
     return field(default=default, metadata=bounds)
@@ -64,15 +75,13 @@ def _workers_in_memory() -> int:
 
 
 def crowding(slots: int) -> str:
-    """What to do if the memory is too little for so many worker processes; "" if it is enough."""
+    """Return advice if the memory is too small for this many worker processes; "" if it is
+    enough."""
     fitting = _workers_in_memory()
     if slots <= fitting:
         return ""
     fewer = f", or fewer workers: MR_SLOTS={max(1, fitting)}" if slots > 1 else ""
     return "allow more memory" + fewer
-
-
-Config = TypeVar("Config", bound="_Settings")
 
 
 @dataclass(frozen=True)
@@ -84,17 +93,17 @@ class _Settings:
         Raises:
             ConfigError: a variable's text has the wrong type, or is out of bounds.
         """
-        given: dict[str, Any] = {}
+        values: dict[str, Any] = {}
         for setting in fields(cls):
             variable = setting.metadata["variable"]
             if text := environ.get(variable, "").strip():
                 kind = {"int": int, "float": float, "Path | None": Path}.get(str(setting.type), str)
                 try:
-                    given[setting.name] = kind(text)
+                    values[setting.name] = kind(text)
                 except ValueError:
                     noun = {"int": "a whole number", "float": "a number"}[str(setting.type)]
                     raise ConfigError(f"{variable}={text!r} is not {noun}") from None
-        return cls(**given)
+        return cls(**values)
 
     def __post_init__(self) -> None:
         for setting in fields(self):
@@ -173,13 +182,13 @@ class ClusterConfig(_Settings):
 
     def settings(self) -> dict[str, int | float | str]:
         """Return the settings as plain values, for comparison between nodes."""
-        return {one.name: getattr(self, one.name) for one in fields(self)}
+        return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
-    def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Return advice about the first setting that differs from ``theirs``; "" if none does.
+    def differs_from(self, other: Mapping[str, object], where: str) -> str:
+        """Return advice about the first setting that differs from ``other``; "" if none does.
         Settings that an older version lacks count as their defaults."""
         for setting in fields(self):
-            here, there = getattr(self, setting.name), theirs.get(setting.name, setting.default)
+            here, there = getattr(self, setting.name), other.get(setting.name, setting.default)
             if here != there:
                 return (
                     f"{setting.name} is {here} here and {there} {where}; set "
@@ -197,14 +206,18 @@ class NodeConfig(_Settings):
     """
 
     host: str = _setting(
-        "127.0.0.1", "HOST", about="address or host name to listen on; auto: the machine's own name"
+        "127.0.0.1",
+        "HOST",
+        description="address or host name to listen on; auto: the machine's own name",
     )
     port: int = _setting(0, "PORT", 0, 65535, "port to listen on; 0 takes a free one")
-    cluster_id: str = _setting("", "CLUSTER_ID", about="name of the cluster; unset: a random one")
+    cluster_id: str = _setting(
+        "", "CLUSTER_ID", description="name of the cluster; unset: a random one"
+    )
     certs_folder: Path | None = _setting(
         None,
         "CERTS_FOLDER",
-        about="folder with certificates; unset: the node listens on loopback only",
+        description="folder with certificates; unset: the node listens on loopback only",
     )
     slots: int = _setting(
         workers,
@@ -216,7 +229,7 @@ class NodeConfig(_Settings):
     data_folder: Path | None = _setting(
         None,
         "DATA_FOLDER",
-        about="folder for blocks and records; unset: a temporary folder",
+        description="folder for blocks and records; unset: a temporary folder",
     )
     memory_blocks_mb_max: int = _setting(
         256, "MEMORY_BLOCKS_MB_MAX", 0, 1 << 20, "MiB of small blocks that are kept in memory"
@@ -245,13 +258,15 @@ class NodeConfig(_Settings):
     worker_variables: str = _setting(
         "",
         "WORKER_VARIABLES",
-        about="environment variables that workers receive although their names look secret",
+        description="environment variables that workers receive although their names look secret",
     )
     worker_memory_mb_max: int = _setting(
         0, "WORKER_MEMORY_MB_MAX", 0, 1 << 20, "MiB that a worker process can use; 0: no limit"
     )
     worker_user: str = _setting(
-        "", "WORKER_USER", about="user that workers run as, if the node is root; unset: the node's"
+        "",
+        "WORKER_USER",
+        description="user that workers run as, if the node is root; unset: the node's",
     )
     result_ttl_s: float = _setting(
         3600.0, "RESULT_TTL", 1, 365 * 86400, "seconds that results are kept after a job's end"
@@ -311,8 +326,8 @@ class NodeConfig(_Settings):
     metrics_address: str = _setting(
         "",
         "METRICS_ADDRESS",
-        about="address that serves /metrics and /health: HOST:PORT, or a port on loopback; unset: "
-        "none",
+        description="address that serves /metrics and /health: HOST:PORT, or a port on loopback; "
+        "unset: none",
     )
 
     def __post_init__(self) -> None:

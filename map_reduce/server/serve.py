@@ -1,9 +1,8 @@
-"""Run a node as its own process, until a signal, a request or its lifeline stops it."""
+"""Runs a node as its own process, until it is stopped."""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import dataclasses
 import faulthandler
 import logging
@@ -16,10 +15,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import AUTO, all_behind, await_name, own_addresses_of, own_host
+from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
-from map_reduce.server.discovery import credentials
+from map_reduce.server.hostnames import AUTO, all_behind, await_name, own_addresses_of, own_host
 from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_end
@@ -27,12 +27,12 @@ from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_en
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer
 
+log = logging.getLogger(__name__)
+
 OPEN_FILES_MAX = 8192
 """Each waiting client is a connection."""
 
 END_S_MAX = 6.0
-
-log = logging.getLogger(__name__)
 
 
 def serve(
@@ -69,21 +69,23 @@ def serve(
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []  # nohup
     for number in (signal.SIGINT, signal.SIGTERM, *hangup):
         signal.signal(number, lambda *_: stop.set())
-    proof = credentials(config.certs_folder)
+    own_credentials = credentials(config.certs_folder)
     config = dataclasses.replace(config, host=own_host(config.host))
     seeds = [seed for seed in all_behind(join) if seed != Address(config.host, config.port)]
     with contextlib.ExitStack() as closers:
-        monitoring = _monitoring(config)
+        monitoring = _start_monitoring(config)
         if monitoring is not None:
             closers.callback(monitoring.close)
         node = Node(
-            PyroTransport(proof, packing=bool(config.compression)),
+            PyroTransport(own_credentials, packing=bool(config.compression)),
             cluster=cluster,
             config=config,
             join=seeds,
             found=found,
             expires_at_s=lambda: (
-                proof.loaded.ends_at_s if isinstance(proof, Certificates) else None
+                own_credentials.loaded.ends_at_s
+                if isinstance(own_credentials, Certificates)
+                else None
             ),
         )
         closers.callback(node.close)
@@ -95,7 +97,7 @@ def serve(
                 config.slots,
                 advice,
             )
-        print(f"node {node.address} is up ({_closed_to_whom(proof)})", flush=True)
+        print(f"node {node.address} is up ({_describe_access(own_credentials)})", flush=True)
         if monitoring is not None:
             closers.callback(monitoring.leave)
             monitoring.watch(node.vitals)
@@ -105,13 +107,13 @@ def serve(
                 ready.write(f"{node.address}\n")
         if lifeline:
             signal_at_end(0, signal.SIGCONT, os.getpid())  # else it cannot stop while it is paused
-            threading.Thread(target=_wait_for_end, args=(stop,), daemon=True).start()
+            threading.Thread(target=_wait_for_lifeline, args=(stop,), daemon=True).start()
         # One wait for three causes: handlers only set events, and a signal wakes a main thread that
         # waits with a timeout.
         allocator = Allocator()
         while not (stop.wait(0.1) or node.stop_requested.is_set()):
-            allocator.see_to(time.monotonic())
-        end_within(stop_s_max(config))
+            allocator.trim_if_due(time.monotonic())
+        exit_within(stop_s_max(config))
 
 
 def stop_s_max(config: NodeConfig) -> float:
@@ -119,9 +121,9 @@ def stop_s_max(config: NodeConfig) -> float:
     return 2 * config.handover_s_max + END_S_MAX
 
 
-def end_within(seconds: float) -> None:
-    """End this process after this time, whatever it waits for. A supervisor would kill it soon
-    after, and report a failure."""
+def exit_within(seconds: float) -> None:
+    """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill
+    it soon after, and report a failure."""
 
     def end() -> None:
         log.warning("stopping takes longer than %g s, so this node ends without the rest", seconds)
@@ -133,7 +135,7 @@ def end_within(seconds: float) -> None:
     timer.start()
 
 
-def _monitoring(config: NodeConfig) -> MonitoringServer | None:
+def _start_monitoring(config: NodeConfig) -> MonitoringServer | None:
     """Start the monitoring server if the settings ask for it. Raises ConfigError if it cannot
     listen."""
     at = parse_metrics_address(config.metrics_address)
@@ -144,41 +146,17 @@ def _monitoring(config: NodeConfig) -> MonitoringServer | None:
     return MonitoringServer(at)
 
 
-def _closed_to_whom(proof: Credentials) -> str:
-    if isinstance(proof, Certificates):
-        return f"for holders of certificates; its own is valid until {proof.loaded.expires}"
+def _describe_access(own_credentials: Credentials) -> str:
+    if isinstance(own_credentials, Certificates):
+        return (
+            f"for holders of certificates; its own is valid until {own_credentials.loaded.expires}"
+        )
     return "for this user's processes on this machine"
 
 
-def _wait_for_end(stop: threading.Event) -> None:
+def _wait_for_lifeline(stop: threading.Event) -> None:
     # sys.stdin would be locked by the waiting thread when the interpreter ends.
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass
     stop.set()
-
-
-# ----------------------------------------------------------------------
-# Return memory to the system that the C library holds but nothing uses.
-#
-# Many threads make and free messages of all sizes. Freed memory between two live objects stays with
-# the process: megabytes after some thousand jobs, although there are no more live objects than at
-# first. glibc returns such pages on request.
-
-
-TRIM_INTERVAL_S = 30.0
-
-
-class Allocator:
-    """The C library's allocator of this process. Does nothing unless the library is glibc."""
-
-    def __init__(self) -> None:
-        library = ctypes.CDLL(None) if sys.platform == "linux" else None
-        self._trim = getattr(library, "malloc_trim", None)
-        self._next_s = 0.0
-
-    def see_to(self, now_s: float) -> None:
-        """Return unused memory if it is time to do so again; takes milliseconds."""
-        if self._trim is not None and now_s >= self._next_s:
-            self._next_s = now_s + TRIM_INTERVAL_S
-            self._trim(0)

@@ -1,4 +1,4 @@
-"""Start a node's worker processes according to its settings.
+"""Starts a node's worker processes according to its settings.
 
 This module imports only what is needed to start the first worker: a script with an embedded node
 does its other imports while that process starts.
@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.util.fs import Scratch, make_private
-from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
+from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
+from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
     from map_reduce.messages import FileStamp
@@ -24,19 +26,20 @@ NICENESS = 5
 
 
 class Beginnings(NamedTuple):
-    """A node's temporary folder, and the template from which its workers are started."""
+    """The parts that exist before a node's pool: its temporary folder, and the spawner of its
+    workers."""
 
     scratch: Scratch
-    births: Births
+    spawner: Births
 
     def close(self) -> None:
-        self.births.close()
+        self.spawner.close()
         self.scratch.close()
 
 
 class Elsewhere(NamedTuple):
-    """Workers on another cluster: their number, and whether they see the same files as a client.
-    Map outputs stay with them, and reduce tasks find them there."""
+    """Describes workers on another cluster: their number, and whether they see the same files as a
+    client. Map outputs stay with them, and reduce tasks find them there."""
 
     slots: int
     sees: Callable[[Sequence[FileStamp]], bool]
@@ -59,9 +62,9 @@ def prepare(
     cluster: ClusterConfig,
     config: NodeConfig,
     alone: bool = False,
-    begun: Beginning | None = None,
+    prestarted: Beginning | None = None,
 ) -> Beginnings:
-    """Begin to start the workers of the node at this address; or continue with what has ``begun``.
+    """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
 
     Args:
         alone: whether no neighbours wait for answers of this node. Then its workers have the
@@ -72,26 +75,28 @@ def prepare(
     """
     scratch = Scratch()
     try:
-        of_script = alone and not config.worker_user  # others do not get the script's environment
-        births = Births(_launch(node, cluster, config, scratch, alone), of_script=of_script)
+        in_script = alone and not config.worker_user  # others do not get the script's environment
+        spawner = Births(
+            _launch_settings(node, cluster, config, scratch, alone), in_script=in_script
+        )
     except BaseException:
         scratch.close()
         raise
-    births.prepare(begun)
-    return Beginnings(scratch, births)
+    spawner.prepare(prestarted)
+    return Beginnings(scratch, spawner)
 
 
-def workplace(beginnings: Beginnings, config: NodeConfig) -> Workplace:
-    """Return the workplace. Its pool later closes the template of the workers."""
-    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: see the module's docstring
+def workplace(starting: Beginnings, config: NodeConfig) -> Workplace:
+    """Open the pool, which later closes the spawner."""
+    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
 
     pool = ProcessWorkerPool(
-        config.slots, beginnings.births, tasks_per_worker_max=config.tasks_per_worker_max
+        config.slots, starting.spawner, tasks_per_worker_max=config.tasks_per_worker_max
     )
-    return Workplace(beginnings.scratch, pool)
+    return Workplace(starting.scratch, pool)
 
 
-def _launch(
+def _launch_settings(
     node: str, cluster: ClusterConfig, config: NodeConfig, scratch: Scratch, alone: bool
 ) -> Launch:
     workers = scratch.path

@@ -18,7 +18,8 @@ from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.session.cluster import Access, Hearing
+from map_reduce.session.cluster import Access
+from map_reduce.session.waiter import Hearing
 
 DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)
 HELD_S = HOLD_S_MAX - 1.0
@@ -47,7 +48,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def job_of(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     """Each reply takes so long, and is a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
-    hearing = Hearing(cast(threading.Event, pauses), told=False)
+    hearing = Hearing(cast(threading.Event, pauses), is_notified=False)
     access = SimpleNamespace(
         hearing=lambda name: contextlib.nullcontext(hearing),
         is_open=True,

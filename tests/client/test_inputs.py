@@ -14,7 +14,7 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
 )
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import TextFormat
 
 

@@ -14,7 +14,7 @@ from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
 
 TEXTS = st.lists(

@@ -19,7 +19,7 @@ from map_reduce.client.inputs import file_splits as text_module
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import FileTexts
 from map_reduce.readers import lines as encoding
 from map_reduce.readers.split_reader import lines_before

@@ -13,7 +13,7 @@ from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import FileInput, read_input
 from map_reduce.client.inputs.table_warnings import LOOK_BYTES, warn_of_odd_rows
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Csv, Files, JsonLines
+from map_reduce.files import Csv, Files, JsonLines
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
 

@@ -12,7 +12,7 @@ import pytest
 from map_reduce.client.inputs.kinds import FileInput, matches, read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.job import Files
+from map_reduce.files import Files
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from map_reduce.client.inputs import file_splits, sampling
 from map_reduce.client.inputs.kinds import RingInput, read_inputs
 from map_reduce.client.inputs.sampling import picking, sample_of
 from map_reduce.errors import InputTypeError
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import InlineItems
 
 SLOTS = 2

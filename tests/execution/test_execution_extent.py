@@ -371,7 +371,7 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
     monkeypatch.setattr(mapper, "PAIRS_AT_FIRST", 2)
-    monkeypatch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr("map_reduce.execution.map.mapper.PAIRS_AT_FIRST", 2)
     tracker, while_writing = Tracker(), []
 
     class Writing(Tight):

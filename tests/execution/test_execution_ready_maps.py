@@ -34,6 +34,7 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.messages import work as messages_work
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader
 from map_reduce.util import native
@@ -193,7 +194,7 @@ def test_the_part_of_a_pattern_that_stands_for_itself(pattern, literal):
 def test_lines_that_take_long_are_left_to_the_ordinary_way(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
     monkeypatch.setattr(builtin_maps, "HEAVY_AFTER_S", 0.0)
-    monkeypatch.setattr(collectors, "HEAVY_S", 0.0)
+    monkeypatch.setattr(messages_work, "HEAVY_S", 0.0)
     left = []
     add_up = SumSide.run_sums
     monkeypatch.setattr(SumSide, "run_sums", lambda side: left.append(1) or add_up(side))

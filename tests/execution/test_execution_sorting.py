@@ -12,10 +12,10 @@ from map_reduce.errors import ConfigError
 from map_reduce.execution.functions import adds_up, prepared
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import _quantiles
-from map_reduce.execution.shuffle import partitions
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
+from map_reduce.messages import work as messages_work
 from map_reduce.util.ordering import in_order
 
 NAN = float("nan")
@@ -240,7 +240,7 @@ def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
     assert sampled("abc", slow) == []
     assert seen == ["a"]  # one in any case
     monkeypatch.undo()
-    monkeypatch.setattr(partitions, "BOUNDS_BYTES_MAX", 5000)
+    monkeypatch.setattr(messages_work, "BOUNDS_BYTES_MAX", 5000)
     letters = [[(letter * 1000, 1)] for letter in "abcdefgh"]
     assert [bound[0] for bound in sampled(letters, ranges=8)] == ["c", "e", "g"]
     monkeypatch.setattr(sort_sample, "SAMPLE_PAIRS_MAX", 10)

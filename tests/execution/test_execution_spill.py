@@ -66,7 +66,7 @@ def often():
     with pytest.MonkeyPatch.context() as patch:
         for name in ("PAIRS_AT_FIRST", "RECORDS_AT_FIRST"):
             patch.setattr(mapper, name, 2)
-        patch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
+        patch.setattr("map_reduce.execution.map.mapper.PAIRS_AT_FIRST", 2)
         patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
         patch.setattr(external_sort, "FAN_IN", 3)

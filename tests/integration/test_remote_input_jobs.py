@@ -16,7 +16,7 @@ from store_servers import KEY, SECRET, S3Server, WebServer, nothing_kept, s3_ser
 from map_reduce import Files, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
-from map_reduce.job import Csv
+from map_reduce.files import Csv
 from map_reduce.mrjob import MRJob
 from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.session.local_cluster import LocalCluster

@@ -31,7 +31,8 @@ from map_reduce.errors import (
     InputUnreadableError,
 )
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Csv, Job, JsonArray, Options
+from map_reduce.files import Csv, JsonArray
+from map_reduce.job import Job, Options
 from map_reduce.jobs.master.context import Changes
 from map_reduce.jobs.master.long_poll import HOLDS_MAX, Holds
 from map_reduce.jobs.scheduling.ledger import PARTITIONS_MAX

@@ -19,7 +19,7 @@ from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
 from map_reduce.execution.batches import Unread, batches_of, name_of
-from map_reduce.job import Csv, Files, JsonLines
+from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers import csv_rows
 from map_reduce.readers.kinds import kind_of

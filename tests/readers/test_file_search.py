@@ -25,7 +25,7 @@ from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_pl
 from map_reduce.client.inputs.kinds import FileInput, read_input, read_inputs
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Csv, Files, Parquet, WholeFiles
+from map_reduce.files import Csv, Files, Parquet, WholeFiles
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
 

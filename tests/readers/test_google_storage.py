@@ -20,7 +20,7 @@ from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.readers.storage import connections, range_reader
 
 pytestmark = pytest.mark.long

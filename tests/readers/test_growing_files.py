@@ -16,8 +16,8 @@ from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError
-from map_reduce.job import Files
-from map_reduce.server.node import sees
+from map_reduce.files import Files
+from map_reduce.server.shared_files import sees
 
 
 @pytest.fixture

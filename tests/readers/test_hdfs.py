@@ -23,7 +23,7 @@ from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
-from map_reduce.job import Csv
+from map_reduce.files import Csv
 from map_reduce.messages import Split
 from map_reduce.readers.storage import connections, range_reader, time_limits
 from map_reduce.readers.storage import hdfs as storage_hdfs

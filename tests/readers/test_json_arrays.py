@@ -16,7 +16,7 @@ from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError, InputUnreadableError
 from map_reduce.execution.batches import Unread
-from map_reduce.job import JsonArray
+from map_reduce.files import JsonArray
 
 VALUES = st.recursive(
     st.sampled_from([None, 12, -1.5, "", 'ü"]\\', "\n, [", True]),

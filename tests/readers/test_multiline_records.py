@@ -17,7 +17,7 @@ from reader_helpers import records, records_of, shrink
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import ConfigError, InputEncodingError
-from map_reduce.job import TextRecords, WholeFiles
+from map_reduce.files import TextRecords, WholeFiles
 from map_reduce.readers.lines import Undecodable
 
 LINES = st.lists(st.sampled_from([">", ">a ü", "ü", "", "//", "some words", "x>"]), max_size=12)

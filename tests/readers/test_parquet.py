@@ -23,7 +23,7 @@ from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput, read_input
 from map_reduce.client.inputs.sampling import picked_rows
 from map_reduce.errors import ConfigError, InputError, InputTypeError
-from map_reduce.job import Files, Parquet
+from map_reduce.files import Files, Parquet
 from map_reduce.readers import pyarrow_import
 from map_reduce.readers.frames import FrameRows
 

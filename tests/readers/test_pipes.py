@@ -15,7 +15,7 @@ from map_reduce.client.inputs.file_splits import TextBlock, file_blocks
 from map_reduce.client.inputs.kinds import FileInput, read_input
 from map_reduce.client.inputs.sampling import sample_of
 from map_reduce.errors import InputTypeError, InputUnreadableError
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import UnreadFile
 
 

@@ -13,7 +13,7 @@ from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import Unread
-from map_reduce.job import Csv, Files, JsonArray, JsonLines, Parquet
+from map_reduce.files import Csv, Files, JsonArray, JsonLines, Parquet
 from map_reduce.readers.lines import Undecodable
 
 PUBLIC = Path(__file__).parent / "public"

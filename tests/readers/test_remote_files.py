@@ -40,7 +40,7 @@ from map_reduce.errors import (
     InputUnreadableError,
 )
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
+from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers.storage import connections, range_reader, time_limits
 from map_reduce.util.redaction import redact_address

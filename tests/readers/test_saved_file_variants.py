@@ -11,7 +11,7 @@ import pytest
 from reader_helpers import records
 
 from map_reduce.errors import InputError
-from map_reduce.job import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles
+from map_reduce.files import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles
 
 CLEAN = {
     Csv: 'name,city,amount\nZoé,Köln,"1250,5"\nAnn,Rome,3\n',

@@ -14,7 +14,7 @@ from reader_helpers import line_records, records_of, shrink
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError
-from map_reduce.job import Files
+from map_reduce.files import Files
 from map_reduce.messages import TextFormat
 from map_reduce.readers.encoding_detection import look
 from map_reduce.readers.line_endings import line_ends

@@ -20,7 +20,6 @@ from worker_orders import (
     NODE,
     WAIT_S,
     Gate,
-    clean_ones,
     files_in,
     forever,
     kill_idle,
@@ -29,6 +28,7 @@ from worker_orders import (
     process_pool,
     result_of,
     run,
+    spare_pids,
     start,
     telling,
     the_list,
@@ -41,8 +41,8 @@ from worker_orders import (
 
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.workers.pool import handle, idle, spawner
-from map_reduce.workers.pool import pool as slot
+from map_reduce.workers.pool import handle, idle
+from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 from map_reduce.workers.protocol import Assignment, Made
 
@@ -140,7 +140,7 @@ def test_a_task_that_runs_too_long_is_ended(
     assert process_of(pool) != pid
 
 
-def test_a_timeout_tells_about_where_it_was(pool: ProcessWorkerPool) -> None:
+def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool) -> None:
     def slow_third(index: int, item: Any) -> Any:
         if index == 2:
             forever()
@@ -201,7 +201,7 @@ def test_a_death_is_an_outcome_in_words(
 
 
 @pytest.mark.parametrize("last", [0, 40])
-def test_a_careful_attempt_names_the_very_record_it_died_at(
+def test_a_traced_attempt_names_the_exact_record_it_died_at(
     pool: ProcessWorkerPool, last: int
 ) -> None:
     def die_at(index: int, item: Any) -> Any:
@@ -223,7 +223,7 @@ def test_a_careful_attempt_names_the_very_record_it_died_at(
     ],
     ids=["exit", "crash", "kill", "forever"],
 )
-def test_a_careful_attempt_tells_the_record_that_it_ended_at(
+def test_a_traced_attempt_reports_the_record_that_it_ended_at(
     pool: ProcessWorkerPool, end: Callable[[], Any], cause: str, sure: bool
 ) -> None:
     def ends_at(index: int, item: Any) -> Any:
@@ -337,11 +337,11 @@ def test_closing_at_once_is_fine(scratch: Path) -> None:
 
 def test_processes_start_when_there_is_work_for_them(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch, slots=3) as pool:
-        assert len(clean_ones(pool)) == 1
+        assert len(spare_pids(pool)) == 1
         for running in (1, 2):
             start(pool, order(telling(gate, forever), [0]))
             gate.wait()
-            assert len(clean_ones(pool)) == running
+            assert len(spare_pids(pool)) == running
             assert len(workers_of()) == 2 * running
 
 
@@ -354,8 +354,8 @@ def test_processes_without_work_end_when_memory_is_short(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with process_pool(scratch) as pool:
-        waiting, clean = process_of(pool), clean_ones(pool)
-        monkeypatch.setattr(spawner, "is_crowded", lambda room: True)
+        waiting, clean = process_of(pool), spare_pids(pool)
+        monkeypatch.setattr(idle, "is_crowded", lambda room: True)
         wait_until_gone(waiting)
         wait_until_gone(*clean)
         assert process_of(pool) not in (waiting, *clean)
@@ -364,10 +364,10 @@ def test_processes_without_work_end_when_memory_is_short(
 def test_all_processes_start_if_work_is_expected(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         pool.expect()
-        pids = clean_ones(pool)
+        pids = spare_pids(pool)
         assert len(pids) == 3
         pool.expect()
-        assert clean_ones(pool) == pids
+        assert spare_pids(pool) == pids
         assert process_of(pool) in pids
 
 
@@ -386,12 +386,12 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
             raise OSError("too many open files")
         begin(child, *given)
 
-    def telling_of_it(*given: Any) -> handle.Child:
+    def recording_start(*given: Any) -> handle.Child:
         is_wanted.set()
         return for_a_slot(*given)
 
     monkeypatch.setattr(handle.Child, "__init__", slowly)
-    monkeypatch.setattr(idle.Reserve, "start", telling_of_it)
+    monkeypatch.setattr(idle.Reserve, "start", recording_start)
     with process_pool(scratch) as pool:
         assert is_starting.wait(WAIT_S)
         assert process_of(pool)
@@ -416,7 +416,7 @@ def _python_that(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> 
     return calls
 
 
-def test_processes_that_do_not_start_are_told_of_and_not_tried_for_ever(
+def test_processes_that_do_not_start_are_reported_and_not_tried_for_ever(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = _python_that(tmp_path, monkeypatch, "echo no memory for that >&2; exit 9")
@@ -425,7 +425,9 @@ def test_processes_that_do_not_start_are_told_of_and_not_tried_for_ever(
     for part in ("no worker process could be started", "no memory for that", "status 9", NODE):
         assert part in failed.failure.message
     assert (failed.failure.kind, failed.retry) == ("JobError", True)
-    calls_max = 1 + 2 * slot.START_TRIES  # a template; each time one to use, and one in reserve
+    calls_max = (
+        1 + 2 * pool_slot.START_TRIES
+    )  # a fork server; each time one to use, and one in reserve
     assert 1 < len(calls.read_text().split()) <= calls_max
 
 
@@ -433,7 +435,7 @@ def test_a_process_that_does_not_get_ready_is_ended(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _python_that(tmp_path, monkeypatch, "exec sleep 1000")
-    monkeypatch.setattr(slot, "START_WAIT_S", 0.05)
+    monkeypatch.setattr(pool_slot, "START_WAIT_S", 0.05)
     with process_pool(scratch, warm=0) as pool:
         failed = start(pool, order(the_list, [])).failed()
     assert "not ready within 0.05 s" in failed.failure.message
@@ -531,9 +533,9 @@ def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) 
             start(pool, order(telling(gate, forever), [0], task=number))
         at_work = {int(gate.wait()) for gate in gates}
         with pool._lock:
-            assert pool._reserve._refill_at_s() == math.inf
+            assert pool._idle._refill_at_s() == math.inf
         pool.stop("job")
-        assert not at_work & {*clean_ones(pool)}
+        assert not at_work & {*spare_pids(pool)}
 
 
 def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
@@ -546,6 +548,6 @@ def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
             gate.wait()
         monkeypatch.setattr(idle, "REST_S", 10 * WAIT_S)
         pool.stop("job", "whole", 0)
-        wait_for(lambda: len(pool._reserve._in_use) == 1)
+        wait_for(lambda: len(pool._idle._in_use) == 1)
         with pool._lock:
-            assert time.monotonic() + WAIT_S < pool._reserve._refill_at_s() < math.inf
+            assert time.monotonic() + WAIT_S < pool._idle._refill_at_s() < math.inf

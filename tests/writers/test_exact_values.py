@@ -34,7 +34,7 @@ from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
 from map_reduce.execution.batches import batches_of
-from map_reduce.job import Parquet
+from map_reduce.files import Parquet
 from map_reduce.readers import tables
 from map_reduce.readers.lines import Undecodable
 from map_reduce.writers.arrow import table_of
@@ -339,7 +339,7 @@ IN_A_NEW_PROCESS = """
 import sys
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.job import Parquet
+from map_reduce.files import Parquet
 from map_reduce.execution.batches import batches_of
 
 class NoPandas:

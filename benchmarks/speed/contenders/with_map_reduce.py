@@ -17,7 +17,7 @@ import time
 
 from lib import local_ring, measure, words
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.job import Files
+from map_reduce.files import Files
 
 LINES = ["hello world", "hello distributed computing", "world of mapreduce"]
 

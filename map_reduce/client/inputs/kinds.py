@@ -429,7 +429,7 @@ def read_input(
     except TypeError:
         raise InputTypeError(
             f"the input is of type {type(data).__name__}; pass a list or another iterable of "
-            "items, a mapping, the path of a file, or map_reduce.job.Files(...)"
+            "items, a mapping, the path of a file, or map_reduce.files.Files(...)"
         ) from None
     try:
         length = len(data)

@@ -14,10 +14,7 @@ from map_reduce import maps
 from map_reduce.execution.batches import Lump
 from map_reduce.execution.functions import LoadedFunctions, Ones
 from map_reduce.execution.map.collectors import SumSide
-from map_reduce.execution.map.mapper import (
-    PAIRS_AT_FIRST,
-    PAIRS_PER_SWEEP,
-)
+from map_reduce.execution.map.mapper import PAIRS_AT_FIRST, PAIRS_PER_SWEEP
 from map_reduce.execution.map.replay_buffer import users_own
 from map_reduce.execution.progress import Stretch
 from map_reduce.execution.shuffle.tables import (

@@ -51,12 +51,7 @@ from map_reduce.errors import BadKeyError
 from map_reduce.execution.batches import Batch, is_numbered
 from map_reduce.execution.failures import Stopped
 from map_reduce.execution.functions import LoadedFunctions, Ones
-from map_reduce.execution.map.mapper import (
-    NO_PAIR,
-    MapSide,
-    NotPlain,
-    is_other_pair,
-)
+from map_reduce.execution.map.mapper import NO_PAIR, MapSide, NotPlain, is_other_pair
 from map_reduce.execution.map.unfinished import take_from_pairs
 from map_reduce.execution.shuffle.keys import are_plain, form_of
 from map_reduce.execution.shuffle.pairs import (

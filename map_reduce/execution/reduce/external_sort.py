@@ -16,9 +16,7 @@ from map_reduce.execution.shuffle.pairs import (
     are_in_one_order,
     grouped,
 )
-from map_reduce.execution.shuffle.partitions import (
-    encoded_in_order,
-)
+from map_reduce.execution.shuffle.partitions import encoded_in_order
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import (
     Segment,

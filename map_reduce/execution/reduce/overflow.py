@@ -16,10 +16,7 @@ from map_reduce.execution.shuffle.pairs import (
     Pairs,
     are_in_one_order,
 )
-from map_reduce.execution.shuffle.partitions import (
-    written,
-    written_in_order,
-)
+from map_reduce.execution.shuffle.partitions import written, written_in_order
 from map_reduce.execution.shuffle.ranges import RangePartitioner, sorted_keys
 from map_reduce.execution.shuffle.spill import Runs
 from map_reduce.execution.shuffle.value_file import ValueFile

@@ -33,11 +33,7 @@ from map_reduce.execution.shuffle.memory import Gauge, Pace, Unbounded
 from map_reduce.execution.shuffle.pairs import (
     Pairs,
 )
-from map_reduce.execution.shuffle.partitions import (
-    written,
-    written_as_they_came,
-    written_in_order,
-)
+from map_reduce.execution.shuffle.partitions import written, written_as_they_came, written_in_order
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.segments import (
     HEADER,

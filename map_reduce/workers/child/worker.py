@@ -17,7 +17,6 @@ import _thread
 import contextlib
 import gc
 import os
-import pickle
 import select
 import signal
 import sys
@@ -25,8 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -34,35 +32,22 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.failures import sendable
-from map_reduce.execution.functions import LoadedFunctions, load_functions, start_job
+from map_reduce.execution.functions import LoadedFunctions, start_job
 from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Watch
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
 from map_reduce.execution.work_stealing import LOOK_AFTER_S
-from map_reduce.messages.identifiers import Address
-from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.work import (
-    AttemptId,
-    Failed,
-    Functions,
-    InlineItems,
-    MapOutput,
-    Outcome,
-    ReduceOutput,
-    Rest,
-    Sampled,
-    StartAttempt,
-    WholeWork,
-)
+from map_reduce.messages.work import Failed, MapOutput, Outcome, ReduceOutput, Rest, Sampled
 from map_reduce.pickling import HERE, arrival
-from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
+from map_reduce.util.machine import frame_of, signal_at_end
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker
-from map_reduce.workers.crashes import Note, Noted, escaped
-from map_reduce.workers.launch import EXIT_CONNECTION_CLOSED, Limits, confine
-from map_reduce.workers.memory_limits import MemoryBound, lower_of, oom_score_of_workers
-from map_reduce.workers.protocol import (
+from map_reduce.workers.child.leftovers import Leftovers, identity_of
+from map_reduce.workers.confinement import Limits, confine
+from map_reduce.workers.crashes import escaped
+from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
+from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
     Ended,
     FromWorker,
@@ -75,17 +60,16 @@ from map_reduce.workers.protocol import (
     Run,
     ToWorker,
     framed,
-    note_in,
-    output_in,
     worker_side,
 )
+from map_reduce.workers.memory_limits import MemoryBound, lower_of
+from map_reduce.workers.oom_guard import oom_score_of_workers
+from map_reduce.workers.protocol import note_in, output_in
 from map_reduce.workers.sockets import Socket
+from map_reduce.workers.trace_file import Note, Noted
 
 FIRST_LOOK_S = 1.5 * LOOK_AFTER_S
-"""The watcher first looks at an attempt this long after it has heard of it."""
-
-REHEARSE_AFTER_S = 0.01
-"""If no attempt comes within this time after the start, no job is waiting for the process."""
+"""The watcher first checks an attempt this long after it has arrived."""
 
 FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
 """How much freed memory a process keeps for later: up to this, and up to this part of what it can
@@ -93,10 +77,10 @@ use."""
 
 LONG_IMPORT_S = 0.05
 """If loading a job's functions takes more processor time, most of it is spent on imports. Then the
-node is told which modules they were."""
+process reports which modules they were."""
 
 _READER = worker_side()
-"""Created at import, and so in the template, for all worker processes."""
+"""Created at import, and so in the fork server, for all worker processes."""
 
 
 class NodeConnection:
@@ -128,7 +112,7 @@ class NodeConnection:
 
 
 class WorkerProcess:
-    """The work of a worker process, once it has its connection."""
+    """The two threads of a worker process: one runs attempts, and one talks to the node."""
 
     def __init__(self, connection: NodeConnection, node: str, limits: Limits) -> None:
         self._connection = connection
@@ -143,7 +127,7 @@ class WorkerProcess:
         self._running: Run | None = None
         self._tracker = Tracker()
         self._watch = Watch(0.0)
-        self._bound = MemoryBound(0)
+        self._memory_limit = MemoryBound(0)
         self._main = threading.get_ident()
         self._output = OutputMarker()
         self._stdout_bytes_at_load = 0
@@ -151,17 +135,11 @@ class WorkerProcess:
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         # A third of the cost of threading.Thread, and user code does not see the thread.
-        _thread.start_new_thread(self._keep_watch, ())
+        _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
-        first: list[Run] = []
         leftovers: Leftovers | None = None
-        try:
-            first = self._inbox.get(timeout=REHEARSE_AFTER_S)
-        except Empty:
-            if not machine_is_busy():
-                rehearse()
         while True:
-            run, first = _taken(first or self._inbox.get()), []
+            run = _claim(self._inbox.get())
             if run is None:
                 continue
             if leftovers is None:
@@ -178,24 +156,22 @@ class WorkerProcess:
         while True:  # later attempts must not begin here; the node will end the process
             self._inbox.get()
 
-    # -------------------------------------------------------------- the main thread
-
     def _run(self, run: Run, leftovers: Leftovers) -> str:
         """Run an attempt. Returns why this process must not be used again, or ""."""
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
         tracker.begins_anew = partial(self._output.mark, AGAIN)
-        note: Note | None = None
+        trace: Note | None = None
         small = bytearray()
         mb_max = lower_of(run.order.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
-                note = Note(note_in(run.folder, run.number))
-                tracker.note = _writing(note)
+                trace = Note(note_in(run.folder, run.number))
+                tracker.note = _trace_callback(trace)
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
-            self._bound = MemoryBound(mb_max)
+            self._memory_limit = MemoryBound(mb_max)
             bound = bound_of(mb_max, self._limits.slots)
-            with self._bound:
+            with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
@@ -211,30 +187,30 @@ class WorkerProcess:
                         self._connection.send(Imported(*arrival.imported(known)))
                 gauge = MemoryGauge(bound)
                 output = output_in(run.folder, run.number)
-                given = order, run.local, output, tracker, self._functions, self._node, gauge
+                arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 if watch.profile is not None:
                     watch.profile.begin()
-                outcome, path = run_attempt(*given, small)
+                outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome, path = escaped(error, run.order.attempt, self._node, mb_max), None
         self._running = None
-        if note is not None:
-            note.close()
+        if trace is not None:
+            trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         outcome = _with_times(outcome, cpu_s, wall_s, watch)
-        recycle = _flush() or leftovers.in_the_way() or self._mistrusted(outcome)
+        recycle = _flush() or leftovers.reason_to_recycle() or self._reason_to_recycle(outcome)
         self._output.warn_of_overwriting()
         written = self._output.position()
         try:
-            made = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
-            ended = Ended(run.number, outcome, path is not None, recycle, made, written)
+            small_output = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
+            ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
             self._connection.send(ended)
         except ProtocolError as error:
             failed = escaped(error, run.order.attempt, self._node)
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
-    def _mistrusted(self, outcome: Outcome) -> str:
+    def _reason_to_recycle(self, outcome: Outcome) -> str:
         """Why the next attempt must run in another process, or ""."""
         if self._functions is None:
             return "the functions of its job could not be loaded"
@@ -247,9 +223,7 @@ class WorkerProcess:
             return "a record of a sample was interrupted in it"
         return ""
 
-    # -------------------------------------------------------------- the watcher
-
-    def _keep_watch(self) -> None:
+    def _run_watcher(self) -> None:
         try:
             self._listen()
         finally:
@@ -263,8 +237,8 @@ class WorkerProcess:
         wait_s = LOOK_INTERVAL_S
         while True:
             busy = self._waiting or self._running
-            events = poller.poll(self._bound.pause_s(wait_s) * 1000 if busy else None)
-            self._bound.look()
+            events = poller.poll(self._memory_limit.pause_s(wait_s) * 1000 if busy else None)
+            self._memory_limit.check()
             wait_s = FIRST_LOOK_S if events else LOOK_INTERVAL_S
             if self._watch.profile is not None:
                 wait_s = PROFILE_INTERVAL_S
@@ -273,7 +247,9 @@ class WorkerProcess:
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
                 self._watch.look(frame_of(self._main), now_s)
-                rest = tracker.extent.give_back(now_s) or self._share(tracker, now_s)
+                rest = tracker.extent.give_back(now_s) or self._request_more_reducers(
+                    tracker, now_s
+                )
                 if rest is not None:
                     self._connection.send(GaveBack(run.number, rest))
             if events:
@@ -281,20 +257,20 @@ class WorkerProcess:
                 if not _READER.receive(self._connection.socket):
                     return
                 for message in _READER.messages():
-                    self._hear(message)
+                    self._handle_message(message)
             elif run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
-                self._connection.send(_report(run, tracker, self._output.position()))
+                self._connection.send(_build_report(run, tracker, self._output.position()))
 
-    def _share(self, tracker: Tracker, now_s: float) -> Rest | None:
+    def _request_more_reducers(self, tracker: Tracker, now_s: float) -> Rest | None:
         """Ask for the reduce to start over with more tasks, unless the job prints to standard
         output. Its lines can be results, and other tasks would print them a second time."""
         prints = self._output.stdout_bytes > self._stdout_bytes_at_load
         return None if prints else tracker.share(now_s)
 
-    def _hear(self, message: ToWorker) -> None:
+    def _handle_message(self, message: ToWorker) -> None:
         if isinstance(message, Recall):
-            given_back = _taken(self._waiting.get(message.number, [])) is not None
+            given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:
                 del self._waiting[message.number]
             self._connection.send(Recalled(message.number, given_back))
@@ -303,7 +279,7 @@ class WorkerProcess:
             self._inbox.put(waiting)
 
 
-def _taken(waiting: list[Run]) -> Run | None:
+def _claim(waiting: list[Run]) -> Run | None:
     """Take the attempt, unless another thread has taken it."""
     try:
         return waiting.pop()
@@ -311,7 +287,7 @@ def _taken(waiting: list[Run]) -> Run | None:
         return None
 
 
-def _report(run: Run, tracker: Tracker, written: int) -> Report:
+def _build_report(run: Run, tracker: Tracker, written: int) -> Report:
     try:
         current = sendable(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
@@ -319,10 +295,10 @@ def _report(run: Run, tracker: Tracker, written: int) -> Report:
     return Report(run.number, tracker.records, tracker.bytes_in, current, written)
 
 
-def _writing(note: Note) -> Callable[[str, int, str, str], None]:
+def _trace_callback(trace: Note) -> Callable[[str, int, str, str], None]:
     def write(phase: str, position: int, where: str, record: str) -> None:
-        noted = Noted(phase, position, time.monotonic(), where, record)
-        note.write(noted.text() if phase else "")
+        entry = Noted(phase, position, time.monotonic(), where, record)
+        trace.write(entry.text() if phase else "")
 
     return write
 
@@ -354,123 +330,6 @@ def _flush() -> str:
     return ""
 
 
-# ----------------------------------------------------------------------
-# What a job's tasks leave in the process.
-#
-# The process belongs to the job, so its state stays as the functions leave it, as in a script: they
-# may have set a variable, opened a connection or started a helper, and rely on that. The process is
-# replaced only if it has no standard output any more, or if it has so many open files, threads or
-# children that another thousand tasks could exhaust the machine.
-
-
-FILES_MAX = 100
-"""How many files tasks can leave open in a process."""
-
-THREADS_MAX = 100
-"""How many threads can continue."""
-
-CHILDREN_MAX = 16
-"""How many child processes can continue, or be left without a wait for their end."""
-
-
-class Leftovers:
-    """Compares a process with its state before its job began."""
-
-    def __init__(self) -> None:
-        self._streams = [identity_of(descriptor) for descriptor in range(3)]
-        self._descriptor = _lowest_free_descriptor()
-
-    def in_the_way(self) -> str:
-        """Why the process must be replaced, or "". Called between two tasks."""
-        signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
-        if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
-            return "standard input, output or error was closed or replaced"
-        if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
-            return f"more than {FILES_MAX} files were left open"
-        if threading.active_count() > THREADS_MAX:
-            return f"more than {THREADS_MAX} threads are still running"
-        if _children() > CHILDREN_MAX:
-            return f"more than {CHILDREN_MAX} child processes are still running"
-        return ""
-
-
-def _children() -> int:
-    """The number of child processes, including ended ones that the code that started them has not
-    waited for. 0 if the system does not tell."""
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-    except (ChildProcessError, AttributeError):  # none, as in most cases; or macOS
-        return 0
-    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
-    return sum(len(children.read_text().split()) for children in lists)
-
-
-def _lowest_free_descriptor() -> int:
-    try:
-        probe = os.dup(2)  # opening a file would take three times as long
-    except OSError:
-        return 1 << 30  # none is free, or user code has closed this one
-    os.close(probe)
-    return probe
-
-
-def identity_of(descriptor: int) -> tuple[int, int] | None:
-    """The device and inode of the file, or None if the descriptor is closed."""
-    try:
-        status = os.fstat(descriptor)
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino
-
-
-# ----------------------------------------------------------------------
-# A small attempt, which runs while the process waits for its job.
-#
-# A forked process shares its memory with the template until it writes to it, and the first write to
-# each page costs some microseconds. A first attempt writes to hundreds of pages, most of them with
-# code and data of this library. After a rehearsal, the job's first attempt takes a third of the
-# time. But a rehearsal takes longer than it saves, so there is none while all processors are at
-# work. The template also runs rehearsals when it has time.
-
-
-_ITEMS = ["to be", "or not to be"]
-_NOWHERE = Path(os.devnull)  # small results are sent in the outcome
-
-
-def words_of(index: int, item: str) -> list[tuple[str, int]]:
-    return [(word, 1) for word in item.split()]
-
-
-def sum_of(word: str, ones: list[int]) -> int:
-    return sum(ones)
-
-
-def rehearse() -> None:
-    """Load functions and run them, as for a job."""
-    arrival.rehearse()
-    pickled = pickle.dumps((words_of, sum_of, None))
-    order = StartAttempt(
-        attempt=AttemptId("rehearsal", "whole", 0, 0),
-        epoch=0,
-        master=Address("127.0.0.1", 1),
-        functions=Functions(pickled, None, b""),
-        work=WholeWork(InlineItems(pickle.dumps(_ITEMS), len(_ITEMS), 0, False)),
-        timeout_s=1.0,
-        careful=False,
-    )
-    reader = worker_side()
-    reader.take(framed(Run(0, order, LocalInput(), _NOWHERE.parent)))
-    for run in reader.messages():
-        assert isinstance(run, Run)
-        functions = load_functions(run.order.functions.inline)
-        outcome, _ = run_attempt(run.order, run.local, _NOWHERE, Tracker(), functions, "")
-        framed(Ended(run.number, outcome, output=False, recycle=""))
-
-
-# ----------------------------------------------------------------------
-# The start and the end of the process.
-
-
 def end_group() -> None:
     """Kill this process and all others in its group."""
     os.killpg(os.getpgrp(), signal.SIGKILL)
@@ -482,7 +341,7 @@ def die_with(lifeline: int) -> None:
     signal_at_end(lifeline, signal.SIGKILL, -os.getpgrp())
 
 
-def _volunteer() -> None:
+def _raise_oom_score() -> None:
     """Make the kernel end this process before its node when memory runs out."""
     with contextlib.suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
         score = b"%d" % oom_score_of_workers()
@@ -506,24 +365,24 @@ class LaunchOptions(NamedTuple):
         return cls(node, int(niceness), Limits(*map(int, limits)))
 
 
-def work(connection: int, lifeline: int, orders: LaunchOptions) -> NoReturn:
-    """Run as a worker process for the node at the other end of these two."""
+def work(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
+    """Run as a worker process for the node at the other end of these two descriptors."""
     HERE.be_a_worker()
     del sys.argv[1:]
     die_with(lifeline)
-    _volunteer()
-    confine(orders.limits)
+    _raise_oom_score()
+    confine(options.limits)
     sock = Socket(fileno=connection)
     for descriptor in (connection, lifeline):
         os.set_inheritable(descriptor, False)
-    worker = WorkerProcess(NodeConnection(sock), orders.node, orders.limits)
+    worker = WorkerProcess(NodeConnection(sock), options.node, options.limits)
     gc.freeze()  # imported modules stay for good, and are shared with other workers
     gc.enable()
-    os.nice(orders.niceness)  # only now: a job may be waiting until the process is ready
+    os.nice(options.niceness)  # only now: a job may be waiting until the process is ready
     worker.serve()
 
 
 def main() -> None:
     """Start a worker process with its own interpreter."""
-    connection, lifeline, *orders = sys.argv[1:]
-    work(int(connection), int(lifeline), LaunchOptions.read(orders))
+    connection, lifeline, *options = sys.argv[1:]
+    work(int(connection), int(lifeline), LaunchOptions.read(options))

@@ -44,11 +44,11 @@ JOB = "0" * 64
 def answer(request: Request) -> Message:
     """As a node does that has one job."""
     kind = {GetNode: NodeStatus, GetJob: JobStatus, GetTasks: JobTasks}[type(request.body)]
-    told = sample(kind)
-    if isinstance(told, NodeStatus):
-        line = msgspec.structs.replace(told.jobs[0], job_id=JOB)
-        return msgspec.structs.replace(told, jobs=(line,))
-    return msgspec.structs.replace(told, job_id=JOB)
+    status_file = sample(kind)
+    if isinstance(status_file, NodeStatus):
+        line = msgspec.structs.replace(status_file.jobs[0], job_id=JOB)
+        return msgspec.structs.replace(status_file, jobs=(line,))
+    return msgspec.structs.replace(status_file, job_id=JOB)
 
 
 def printed() -> TaskOutputs:
@@ -63,7 +63,7 @@ def files(folder: Path) -> list[str]:
     return [path.name for path in folder.iterdir() if path.name != LOOKED_AT]
 
 
-def test_nothing_is_written_where_nobody_looks(tmp_path: Path) -> None:
+def test_nothing_is_written_without_a_dashboard(tmp_path: Path) -> None:
     showing = Showing(answer, printed(), lambda: tmp_path)
     showing.step()
     assert files(tmp_path) == []
@@ -111,7 +111,7 @@ def test_a_missing_home_folder_is_looked_up_only_once() -> None:
     assert len(tries) == 1
 
 
-def test_the_page_has_the_jobs_of_scripts_without_a_cluster(
+def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
@@ -119,9 +119,9 @@ def test_the_page_has_the_jobs_of_scripts_without_a_cluster(
     assert shown.answer("jobs")["jobs"] == []
     showing = Showing(answer, printed(), scripts_folder)
     showing.step()
-    told = shown.answer("jobs")
-    assert [job["id"] for job in told["jobs"]] == [JOB]
-    assert told["scripts"] == 1
+    status_file = shown.answer("jobs")
+    assert [job["id"] for job in status_file["jobs"]] == [JOB]
+    assert status_file["scripts"] == 1
     assert shown.answer(f"job/{JOB}")["id"] == JOB
     showing.close()
     assert shown.answer(f"job/{JOB}")["id"] == JOB, "it is shown as it was last"
@@ -136,7 +136,7 @@ def test_the_page_has_the_jobs_of_scripts_without_a_cluster(
         shown.answer("secrets")
 
 
-def test_the_command_is_told_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_is_reported_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.setattr(main, "__spec__", None)
     monkeypatch.setattr(sys, "argv", ["my jobs.py", "it's"])
@@ -153,7 +153,7 @@ def test_the_command_is_told_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch
     assert command_here() == ""
 
 
-def test_a_short_script_leaves_a_description_for_an_open_page(
+def test_a_short_script_leaves_a_description_for_an_open_dashboard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -162,5 +162,5 @@ def test_a_short_script_leaves_a_description_for_an_open_page(
     with ServerInterface(quiet=True, slots=1) as server:
         job = server.startup(["a b"], lambda n, text: [(text, n)], lambda text, numbers: numbers)
         assert job.result(60) == {"a b": [0]}
-    (told,) = look(folder)
-    assert (told.pid, told.ended) == (os.getpid(), True)
+    (status_file,) = look(folder)
+    assert (status_file.pid, status_file.ended) == (os.getpid(), True)

@@ -29,14 +29,15 @@ from worker_orders import (
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, objects, process_settings, rebuild
 from map_reduce.shipping.bundle import _begun_by
+from map_reduce.workers.frames import Imported
 from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool import spawner
-from map_reduce.workers.protocol import Imported, JobKey
+from map_reduce.workers.pool import forkserver_client, spawner
+from map_reduce.workers.protocol import JobKey
 
 pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
 
 
-def test_from_the_third_job_on_they_come_from_the_template(scratch: Path) -> None:
+def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:
     drawn: list[Any] = []
     was_ahead: list[bool] = []
 
@@ -45,14 +46,14 @@ def test_from_the_third_job_on_they_come_from_the_template(scratch: Path) -> Non
             yield "is ahead", "_multiarray_umath" in maps.read()
         yield "drawn", (float(numpy.random.random()), random.random())
 
-    with process_pool(scratch, of_script=True) as pool:
+    with process_pool(scratch, in_script=True) as pool:
 
         def is_ahead_twice() -> bool:
             job = f"job {len(drawn)}"
-            told = run(pool, about, [0], job_id=job)
+            reported = run(pool, about, [0], job_id=job)
             pool.stop(job)
-            drawn.extend(told["drawn"])
-            was_ahead.extend(told["is ahead"])
+            drawn.extend(reported["drawn"])
+            was_ahead.extend(reported["is ahead"])
             return was_ahead[-2:] == [True, True]
 
         wait_for(is_ahead_twice)
@@ -84,9 +85,9 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
 
         def is_ahead(imports: bytes, mark: str) -> bool:
             job = f"job {next(jobs)}"
-            told = run(pool, about, [0], job_id=job, functions=functions(imports, mark))
+            reported = run(pool, about, [0], job_id=job, functions=functions(imports, mark))
             pool.stop(job)
-            ((begins_with_it, seen),) = told["ahead"]
+            ((begins_with_it, seen),) = reported["ahead"]
             assert seen == mark
             return bool(begins_with_it)
 
@@ -98,7 +99,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         monkeypatch.setattr(spawner, "AHEAD_MAX", 1)
         wait_for(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
-        monkeypatch.setattr(spawner, "_installed_at", lambda: "a package was updated")
+        monkeypatch.setattr(forkserver_client, "_installed_at", lambda: "a package was updated")
         assert not is_ahead(b"two", "2")
 
 
@@ -115,7 +116,7 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
         with open(f"/proc/{os.getppid()}/maps") as maps:
             yield "is ahead", "_multiarray_umath" in maps.read()
 
-    with process_pool(scratch, slots=2, of_script=True) as pool:
+    with process_pool(scratch, slots=2, in_script=True) as pool:
         for package, is_ahead in ((b"numpy", True), (b"lively", False), (b"", False)):
             functions = msgspec.structs.replace(functions_of(about), imports=package)
             ends = [
@@ -145,15 +146,17 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
             pass
 
     monkeypatch.setattr(spawner, "Template", Recorded)
-    births = spawner.Births(Launch("", 0, scratch), of_script=True)
+    worker_spawner = spawner.Births(Launch("", 0, scratch), in_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
-        births.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
-        births._with_packages(b"")
-    template: Any = births._with_packages(b"")
-    assert template.packages == ["numpy", "pytest"]
+        worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
+        worker_spawner._preloaded_server(b"")
+    fork_server: Any = worker_spawner._preloaded_server(b"")
+    assert fork_server.packages == ["numpy", "pytest"]
 
 
-def test_a_job_whose_modules_hide_others_teaches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_whose_modules_hide_others_causes_no_preloading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rebuild.HERE, "files", {"mine": "/home/a/mine.py"})
     known = [*sys.modules].index("numpy")
     assert "numpy" in arrival.imported(known)[0]
@@ -175,14 +178,14 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
     def name(index: int, item: Any) -> Any:
         yield lively.__name__, os.getppid()
 
-    with process_pool(scratch, of_script=True) as pool:
+    with process_pool(scratch, in_script=True) as pool:
         jobs = iter(range(1000))
 
         def is_refused() -> bool:
             job = f"job {next(jobs)}"
             assert [*run(pool, name, [0], job_id=job)] == ["lively"]
             pool.stop(job)
-            ahead = pool._births._ahead.get(b"")
+            ahead = pool._spawner._preloads.get(b"")
             return ahead is not None and not ahead.is_possible
 
         wait_for(is_refused)
@@ -196,24 +199,24 @@ def test_generators_with_a_seed_keep_it(tmp_path: Path) -> None:
     )
     code = """
 import os
-from map_reduce.workers.child import forkserver
-forkserver.import_ahead(["no_such_module", "dice"])
+from map_reduce.workers.child import preload
+preload.preload_modules(["no_such_module", "dice"])
 import dice
 for _ in range(2):
     if not os.fork():
-        forkserver.draw_anew()
+        preload.reseed_generators()
         os.write(1, f"{dice.loaded.random()} {dice.fair.random()}\\n".encode())
         os._exit(0)
     os.wait()
 """
     path = os.pathsep.join([str(tmp_path), *sys.path])
-    told = subprocess.run(
+    reported = subprocess.run(
         [sys.executable, "-c", code],
         env={**os.environ, "PYTHONPATH": path},
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    (loaded, fair), (loaded_too, other) = (line.split() for line in told.splitlines())
+    (loaded, fair), (loaded_too, other) = (line.split() for line in reported.splitlines())
     assert float(loaded) == float(loaded_too) == random.Random(6).random()
     assert fair != other
