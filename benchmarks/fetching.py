@@ -26,7 +26,9 @@ from pathlib import Path
 import shuffle
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.executor.fetch import Links, Shuffling, ranges_of
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.shuffle import Shuffling
+from map_reduce.jobs.executor.shuffle_service import ranges_of
 from map_reduce.messages import (
     AttemptId,
     BlockRef,

@@ -20,16 +20,10 @@ from dataclasses import dataclass
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.errors import Unreachable
+from map_reduce.jobs.scheduling.effects import Commit, Effect, Start
+from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.tasks import (
-    AttemptTaken,
-    Commit,
-    Committed,
-    Effect,
-    NodesKnown,
-    NodeSlots,
-    Start,
-)
+from map_reduce.jobs.scheduling.task_report import tasks_of
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -237,7 +231,7 @@ class LargeRing:
                 return self._status(node, tally=body.tally)
             case GetTasks(job_id) if job_id == JOB_ID and node == self.master:
                 with self.job.lock:
-                    return self.job.scheduler.tasks(self.job.now_s)
+                    return tasks_of(self.job.scheduler, self.job.now_s)
             case GetJob(job_id) | GetTasks(job_id):
                 return NoJob(job_id)
             case ListPastJobs():

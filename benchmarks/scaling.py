@@ -24,18 +24,10 @@ from collections import deque
 from collections.abc import Callable
 
 from map_reduce import ServerInterface
-from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start
+from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots
+from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.tasks import (
-    AttemptTaken,
-    Commit,
-    Committed,
-    Effect,
-    Finish,
-    NodesKnown,
-    NodeSlots,
-    Start,
-)
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,

@@ -24,8 +24,8 @@ from typing import Any, cast
 import msgspec
 
 from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
-from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.messages import (
     BlockRef,
     Done,

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.inputs.sampling import SampleInput
-from map_reduce.jobs.scheduling.ledger import partitions_for, reduce_tasks_max
+from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
 

@@ -48,7 +48,7 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 from map_reduce.job import Job, Options
-from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.messages import (
     HOLD_S_MAX,
     SPEC_BYTES_MAX,

@@ -6,11 +6,11 @@ A job's state is in records of the ring (``records``), its *ledger*::
     <id>/maps/<n>       shard n of the map tasks: which attempt won each, where its output is
     <id>/finals/<n>     shard n of the tasks whose outputs are the result
 
-    tasks.py       the values of these records; tasks and attempts
-    scheduler.py   what a master does next: events in, effects out
-    master.py      one job's master
-    masters.py     all masters of a node, and when it takes over from a silent one
-    attempts.py    the attempts that a node runs for masters
-    fetching.py    how a reduce task gets map outputs
-    holds.py       clients that wait for news
+The parts of the package::
+
+    scheduling/    decides what a master does next: events in, effects out
+    master/        runs the masters of a node's jobs, and takes over from silent ones
+    executor/      runs the attempts that masters send to a node
+    history/       remembers ended jobs
+    steps.py       the effects by which masters and executors reach the outside
 """

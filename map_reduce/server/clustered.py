@@ -14,7 +14,7 @@ from functools import partial
 from map_reduce.blocks.repair import Repair, RepairPace
 from map_reduce.blocks.store import BlockStore, DiskEndedJobs, DiskRoom
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.jobs.master.context import Directory
+from map_reduce.jobs.master.directory import Directory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max

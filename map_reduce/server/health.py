@@ -19,7 +19,7 @@ import msgspec
 
 from map_reduce.blocks.repair import Repair
 from map_reduce.blocks.store import DiskRoom
-from map_reduce.jobs.executor.output import WorkSoFar
+from map_reduce.jobs.executor.work_totals import WorkSoFar
 from map_reduce.messages import HealthProblem
 from map_reduce.messages.base import json_decoder
 from map_reduce.messages.identifiers import Address, Member

@@ -54,12 +54,21 @@ from map_reduce.errors import (
     Refused,
 )
 from map_reduce.jobs.executor.executor import Attempts
-from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_outputs
-from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
-from map_reduce.jobs.history import Hearsay, History, past_of_record
-from map_reduce.jobs.master.context import Changes, Directory, Leases, Surroundings, inquire
+from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs
+from map_reduce.jobs.executor.work_totals import WorkDone
+from map_reduce.jobs.history.entries import past_of_record
+from map_reduce.jobs.history.gossip import Hearsay
+from map_reduce.jobs.history.store import History
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.directory import Directory
+from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.lookup import inquire
 from map_reduce.jobs.master.registry import Masters
-from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.steps import (
     Steps,
 )

@@ -12,27 +12,14 @@ from itertools import chain, pairwise
 from operator import add
 from typing import Any
 
-from map_reduce.jobs.scheduling.placement import Needs
+from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.speculation import backups_max
+from map_reduce.jobs.scheduling.states import JobPhase, TaskState
 from map_reduce.jobs.scheduling.stored import FinalWin, JobEnd, MapWin, Trouble
-from map_reduce.jobs.scheduling.tasks import (
-    Attempt,
-    Commit,
-    Committed,
-    Effect,
-    Event,
-    FinalTask,
-    Finish,
-    JobPhase,
-    MapTask,
-    ReduceTask,
-    Start,
-    Stop,
-    TakenOver,
-    Task,
-    TaskState,
-)
+from map_reduce.jobs.scheduling.task_queue import Needs
+from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
 from map_reduce.testing.simulator.node import SimulatedCluster

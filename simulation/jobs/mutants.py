@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.jobs.executor import state
-from map_reduce.jobs.master import journal, master, watcher
-from map_reduce.jobs.scheduling import ledger, recovery, scheduler
-from map_reduce.jobs.scheduling.tasks import Finish
+from map_reduce.jobs.executor import kept_outcomes, state
+from map_reduce.jobs.master import job_watch, journal, watcher
+from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler
+from map_reduce.jobs.scheduling.effects import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
 from map_reduce.transport import peers
@@ -84,16 +84,18 @@ def _first_only(plain: Callable[..., Any]) -> Callable[..., Any]:
 
 MUTANTS: dict[str, JobMutant] = {
     "reduce-before-the-ledger": JobMutant(
-        recovery.Commits, "maps_written", property(lambda self: True)
+        commits.Commits, "maps_written", property(lambda self: True)
     ),
     "tell-the-end-at-once": JobMutant(
         scheduler.JobScheduler, "_end", _told_at_once(scheduler.JobScheduler._end)
     ),
     "nobody-takes-over": JobMutant(
-        watcher.JobWatch, "step", lambda self, *given: watcher.WatchStep.REST
+        job_watch.JobWatch, "step", lambda self, *given: job_watch.WatchStep.REST
     ),
     "a-cancel-is-not-passed-on": JobMutant(watcher.Watcher, "cancel", lambda *given, **how: True),
-    "outcomes-are-not-kept": JobMutant(state.KeptOutcomes, "keep", lambda self, *given: None),
+    "outcomes-are-not-kept": JobMutant(
+        kept_outcomes.KeptOutcomes, "keep", lambda self, *given: None
+    ),
     "nothing-is-adopted": JobMutant(scheduler, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
         state.Services, "reported", _whoever_took_it(state.Services.reported)
@@ -108,7 +110,7 @@ MUTANTS: dict[str, JobMutant] = {
     "only-the-first-of-a-batch-goes": JobMutant(
         peers.Outbox, "take", _first_only(peers.Outbox.take)
     ),
-    "old-masters-write": JobMutant(master, "fenced", _unfenced),
+    "old-masters-write": JobMutant(journal, "fenced", _unfenced),
     "attempts-of-no-epoch": JobMutant(
         scheduler,
         "AttemptId",

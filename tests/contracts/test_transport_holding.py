@@ -10,7 +10,7 @@ import pytest
 from transport_world import PATIENCE_S, World, ask
 
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.long_poll import Holds, RequestHold
 from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
 from map_reduce.transport import pyro as pyro_holding

@@ -18,7 +18,7 @@ import msgspec
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
-from map_reduce.jobs.master.master import specification_in
+from map_reduce.jobs.master.specification import specification_in
 from map_reduce.messages import BlockRef, Message, No, Replica
 from map_reduce.messages.blocks import AcceptRecord, GetRecord, PrepareRecord
 from map_reduce.messages.identifiers import Address, digest_of

@@ -94,7 +94,7 @@ def test_a_home_that_cannot_be_written_to_is_no_obstacle(
 
 @pytest.fixture
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing]:
-    monkeypatch.setattr("map_reduce.jobs.history.NEWS_S", 0.2)
+    monkeypatch.setattr("map_reduce.jobs.history.gossip.NEWS_S", 0.2)
     made = MemoryRing(3, tmp_path)
     try:
         yield made

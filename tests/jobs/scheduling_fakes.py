@@ -12,24 +12,21 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.scheduling.ledger import partitions_for
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.stored import JobEnd
-from map_reduce.jobs.scheduling.tasks import (
+from map_reduce.jobs.scheduling.effects import Commit, Effect, Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
-    Commit,
     Committed,
-    Effect,
     Event,
     NodesKnown,
     NodeSlots,
-    Start,
-    Stop,
     TakenOver,
     Tick,
     Written,
 )
+from map_reduce.jobs.scheduling.partitioning import partitions_for
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -171,8 +168,6 @@ class FakeCluster:
         self.batches: list[Commit] = []  # to be written
         self.all_batches: list[Commit] = []
 
-    # ------------------------------------------------------------ the scheduler's side
-
     def feed(self, event: Event) -> tuple[Effect, ...]:
         effects = self.scheduler.handle(event, self.now_s)
         self.watch.step(effects, self.now_s)
@@ -217,8 +212,6 @@ class FakeCluster:
         running = self.nodes[at].running
         return AttemptsRunning("job", at, tuple(Running(attempt, 3, 30) for attempt in running))
 
-    # ------------------------------------------------------------ another master
-
     def take_over(self, deaf: Collection[Member] = ()) -> None:
         """The master dies, and another goes on from the ledger and from what the nodes say.
 
@@ -260,8 +253,6 @@ class FakeCluster:
         lost = tuple(key for name, key in keys if name not in node.outputs)
         held = *node.running, *unwritten
         return JobAdopted(held, lost, tuple(map(node.ends.get, held)))
-
-    # ------------------------------------------------------------ the nodes' side
 
     def know(self) -> None:
         listed = (NodeSlots(at, node.slots) for at, node in self.nodes.items())

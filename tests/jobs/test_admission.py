@@ -8,7 +8,8 @@ from map_reduce.jobs.executor.admission import (
     SEATED_WORK_S_MAX,
     SEATS,
 )
-from map_reduce.jobs.executor.state import NO_FUNCTIONS, Services
+from map_reduce.jobs.executor.kept_outcomes import NO_FUNCTIONS
+from map_reduce.jobs.executor.state import Services
 from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, Rest, StartAttempt
 
 ME = member(1)

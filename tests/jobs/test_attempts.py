@@ -10,8 +10,12 @@ import pytest
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import DiskBlockStore, TieredBlockStore
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.executor.executor import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX, Attempts
-from map_reduce.jobs.executor.fetch import Fetcher, Links
+from map_reduce.jobs.executor.checks import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX
+from map_reduce.jobs.executor.executor import Attempts, ExecutorSettings
+from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.messages import (
     AdoptJob,
     Answers,
@@ -159,24 +163,22 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
         fetching=lambda wanted: Fetcher(
             peers, blocks, store, world.links, scratch, wanted, world.now_s
         ),
-        reports=Post(peers, ReportAttempts, "reports"),
-        store=store,
-        choose=blocks.choose,
         pool=pool,
         clock=world,
-        attempts_max=attempts_max,
-        give_up_s=30,
-        inquire=world.inquire,
-        is_over=world.over.__contains__,
+        outputs=OutputStore(store, blocks.choose),
+        masters=MasterContact(
+            Post(peers, ReportAttempts, "reports"), world.inquire, world.over.__contains__
+        ),
+        settings=ExecutorSettings(attempts_max, give_up_s=30),
     )
-    plain = made._services.reported
+    plain = made._state.reported
 
     def reported(attempt, epoch):
         plain(attempt, epoch)
-        if attempt not in made._services.unreported:
+        if attempt not in made._state.unreported:
             world.reported.release()
 
-    made._services.reported = reported
+    made._state.reported = reported
     return made
 
 
@@ -197,6 +199,10 @@ def tiered(world, pool, tmp_path):
     made = attempts_of(world, pool, store, tmp_path / "fetched")
     yield made, store
     made.close()
+
+
+def send_heartbeats(attempts):
+    attempts._driver.finish(attempts.signs_of_life())
 
 
 def order(task=0, number=0, epoch=1, work=None):
@@ -394,15 +400,15 @@ def test_a_report_that_is_not_answered_is_repeated_with_the_signs_of_life(attemp
     assert pool.arrived.acquire(timeout=WAIT_S)
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
-    while attempts._reports.has(MASTER, order().attempt):
-        attempts.send_signs_of_life()  # whatever is on its way is not told a second time
+    while attempts._reporter._post.has(MASTER, order().attempt):
+        send_heartbeats(attempts)  # whatever is on its way is not told a second time
     world.heard.clear()
     world.answer = Done()
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert world.reported.acquire(timeout=WAIT_S)
     assert {type(message) for message in world.heard} == {AttemptEnded, AttemptsRunning}
     world.heard.clear()
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert [type(message) for message in world.heard] == [AttemptsRunning]
 
 
@@ -415,16 +421,16 @@ def test_records_given_back_are_reported_until_the_master_answers(attempts, pool
     assert world.arrived.acquire(timeout=WAIT_S)
     told = GivenBack(order().attempt, 1, ME, rest)
     assert world.heard == [told]
-    while attempts._reports.has(MASTER, told):
+    while attempts._reporter._post.has(MASTER, told):
         threading.Event().wait(0.001)
     world.heard.clear()
     world.answer = Done()
-    attempts.send_signs_of_life()
-    while order().attempt in attempts._services.untold:
+    send_heartbeats(attempts)
+    while order().attempt in attempts._state.untold:
         assert world.arrived.acquire(timeout=WAIT_S)
     assert told in world.heard
     world.heard.clear()
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert [type(message) for message in world.heard] == [AttemptsRunning]
 
 
@@ -444,7 +450,7 @@ def test_a_new_master_is_told_where_attempts_end(attempts, pool, world):
 def test_signs_of_life_name_what_is_here(attempts, pool, world):
     attempts.start(order(0))
     attempts.start(order(1))
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     (sign,) = world.heard
     assert {running.attempt.task for running in sign.running} == {0, 1}
 
@@ -452,10 +458,10 @@ def test_signs_of_life_name_what_is_here(attempts, pool, world):
 def test_a_master_that_says_that_the_job_is_over_ends_it_here(attempts, pool, world):
     attempts.start(order())
     world.answer = JobOver("job")
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert ("job",) in pool.stopped
     world.heard.clear()
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert world.heard == []
 
 
@@ -464,11 +470,11 @@ def test_a_job_that_nobody_knows_is_given_up_after_a_while(attempts, pool, world
     attempts.start(order())
     world.answer = answer
     for world.seconds in (1, 10, 29):
-        attempts.send_signs_of_life()
+        send_heartbeats(attempts)
     assert world.inquiries == ["job", "job"], "not at once, and not all the time"
     assert pool.stopped == []
     world.seconds = 31
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert ("job",) in pool.stopped
 
 
@@ -478,11 +484,11 @@ def test_a_job_that_somebody_knows_is_never_given_up(attempts, pool, world, answ
     world.answer = answer
     world.known = JobStatus("job", "", Progress(), (), 0, None, None)
     for world.seconds in range(0, 300, 5):
-        attempts.send_signs_of_life()
+        send_heartbeats(attempts)
     assert pool.stopped == []
     world.known = JobOver("job")
     world.seconds = 303
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert ("job",) in pool.stopped
 
 
@@ -495,15 +501,12 @@ def test_a_node_that_missed_the_new_master_finds_it_and_reports_to_it(attempts, 
     new = Member(Address("other", 3), 1)
     world.known = JobStatus("job", "", Progress(), (), 0, None, new, epoch=7)
     world.seconds = 5
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     world.answer = Done()
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert world.reported.acquire(timeout=WAIT_S)
     assert AttemptEnded(order().attempt, 7, ME, Checked()) in world.heard
     assert world.peers == {new.address}
-
-
-# ------------------------------------------------------------------ another master
 
 
 def adoption(epoch=2, maps=b"", finals=b"", outputs=()):
@@ -631,7 +634,7 @@ def test_a_check_gives_its_verdict_when_asked(attempts, pool):
 
 def test_a_check_that_cannot_be_fetched_says_so_and_leaves_nothing(attempts, tmp_path):
     told = threading.Event()
-    attempts._checked = lambda check_id: told.set()
+    attempts._checker._on_verdict = lambda check_id: told.set()
     lost = BlockRef("c/functions", 1, b"d")
     attempts.check(CheckFunctions("c", Functions(b"", lost, b"d")))
     assert told.wait(WAIT_S)
@@ -681,9 +684,9 @@ def test_work_that_the_pool_does_not_take_is_a_failure_that_the_master_hears_of(
 
 
 def test_a_node_without_room_takes_no_work_until_it_has_some(attempts, pool):
-    attempts._no_room = lambda: "the disk is full"
+    attempts._outputs.no_room = lambda: "the disk is full"
     assert attempts.start(order()) == No("the disk is full")
-    attempts._no_room = lambda: ""
+    attempts._outputs.no_room = lambda: ""
     assert attempts.start(order()) == Done()
     assert pool.arrived.acquire(timeout=WAIT_S)
 
@@ -693,7 +696,7 @@ def test_a_silent_master_is_waited_for_once_in_a_round(attempts, world):
         job = AttemptId(f"job{task}", "map", 0, 0)
         attempts.start(msgspec.structs.replace(order(), attempt=job))
     world.answer = None
-    attempts.send_signs_of_life()
+    send_heartbeats(attempts)
     assert len(world.heard) == 1
 
 

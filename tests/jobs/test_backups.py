@@ -4,8 +4,9 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
+from map_reduce.jobs.scheduling.effects import Stop
+from map_reduce.jobs.scheduling.events import AttemptTaken
 from map_reduce.jobs.scheduling.speculation import backups_max
-from map_reduce.jobs.scheduling.tasks import AttemptTaken, Stop
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
 
 A, B, C = member(1), member(2), member(3)
@@ -391,9 +392,6 @@ def test_reduce_tasks_have_backups_too():
     cluster.take_all()
     cluster.feed(cluster.end(at, backup))
     cluster.check_result()
-
-
-# ---------------------------------------------------------------------- behind other jobs
 
 
 def queue_behind_others(cluster):

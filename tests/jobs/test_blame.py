@@ -14,8 +14,8 @@ from scheduling_fakes import (
     sizes_of,
 )
 
+from map_reduce.jobs.scheduling.events import AttemptRefused
 from map_reduce.jobs.scheduling.retries import KNOWN_BAD_MAX
-from map_reduce.jobs.scheduling.tasks import AttemptRefused
 from map_reduce.messages import (
     AttemptEnded,
     BadRecord,
@@ -60,9 +60,6 @@ def failure_of(cluster):
 
 def timeout(suspect=None):
     return Failed(Failure("TaskTimeoutError", "too long"), retry=True, suspect=suspect)
-
-
-# ------------------------------------------------------------------ bad records fail the job
 
 
 def test_an_exception_is_tried_again_once_elsewhere_with_care():
@@ -122,9 +119,6 @@ def test_a_failure_that_is_certain_to_recur_ends_the_job_at_once():
     cluster = cluster_of(rules=ANY)
     fail(cluster, raised())
     assert failure_of(cluster).message == "map raised ValueError"
-
-
-# ------------------------------------------------------------------ bad records are left out
 
 
 def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt():
@@ -230,8 +224,6 @@ def test_failures_before_a_division_do_not_count_against_the_rest():
     assert cluster.ending is None
 
 
-# ------------------------------------------------------------------ faults of nodes
-
 MANY = tuple(map(member, range(1, 8)))
 NO_PACKAGE = Failed(Failure("MapError", "no module 'rare'"), retry=True, is_local=True)
 
@@ -318,9 +310,6 @@ def test_records_that_were_given_back_are_not_covered_by_the_evidence():
     fail(cluster, msgspec.structs.replace(doubts(1), rest=Rest(5, 10, 50, 0.0001, 0.0)))
     again = {start.attempt.first: start.skipping.confirmed for start in starts_of(cluster)[1:]}
     assert again == {0: (1,), 5: ()}
-
-
-# ------------------------------------------------------------------ limits
 
 
 def bad(count, first=0):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.session.cluster import Hearing
 
 LONG_S = 60.0

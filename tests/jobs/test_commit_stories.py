@@ -2,8 +2,8 @@
 
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
 
-from map_reduce.jobs.scheduling.recovery import GATHER_S, GATHERED_MAX
-from map_reduce.jobs.scheduling.tasks import Cancel, Committed
+from map_reduce.jobs.scheduling.commits import GATHER_S, GATHERED_MAX
+from map_reduce.jobs.scheduling.events import Cancel, Committed
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
 
 A, B, C = member(1), member(2), member(3)
@@ -31,9 +31,6 @@ def run_all(cluster):
     cluster.take_all()
     for at, attempt in cluster.running():
         cluster.feed(cluster.end(at, attempt))
-
-
-# ------------------------------------------------------------------ what is written when
 
 
 def test_a_job_of_one_task_is_written_once_and_told_afterwards():
@@ -147,9 +144,6 @@ def test_a_ledger_that_cannot_be_written_fails_no_job():
     cluster.writes_at_once = True
     cluster.settle()
     cluster.check_result()
-
-
-# ------------------------------------------------------------------ another master
 
 
 def test_tasks_in_the_ledger_are_not_run_again():

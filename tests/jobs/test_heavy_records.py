@@ -14,17 +14,8 @@ import pytest
 from scheduling_fakes import job, member, scheduler_of
 
 from map_reduce.execution.work_stealing import LOOK_AFTER_S, is_heavy
-from map_reduce.jobs.scheduling.tasks import (
-    AttemptTaken,
-    Commit,
-    Committed,
-    Finish,
-    NodesKnown,
-    NodeSlots,
-    Start,
-    Stop,
-    Tick,
-)
+from map_reduce.jobs.scheduling.effects import Commit, Finish, Start, Stop
+from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,

@@ -14,22 +14,10 @@ import msgspec
 import pytest
 from guards import guard
 
-from map_reduce.jobs.history import (
-    BEFORE,
-    LINE_BYTES_MIN,
-    NEW,
-    NEWS_S,
-    NEWS_SOON_S,
-    PAST_BYTES_MAX,
-    Heard,
-    Hearsay,
-    History,
-    encoded,
-    fingers,
-    news_from,
-    past_job_of,
-)
-from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.history.entries import PAST_BYTES_MAX, encoded, past_job_of
+from map_reduce.jobs.history.gossip import NEWS_S, NEWS_SOON_S, Heard, Hearsay, fingers, news_from
+from map_reduce.jobs.history.store import BEFORE, LINE_BYTES_MIN, NEW, History
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     BadRecord,
@@ -279,9 +267,6 @@ def test_the_line_of_a_past_job_is_short_however_long_its_texts_are(text: str) -
     assert found.job_id == full.job_id
     assert found.failure is not None
     assert long.startswith(found.failure.message)
-
-
-# ------------------------------------------------------------------ between nodes
 
 
 def members(count: int) -> list[Member]:

@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.long_poll import (
     DESCRIPTORS_EACH,
     HOLDS_MAX,

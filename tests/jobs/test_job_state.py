@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.scheduling.ledger import PARTITIONS_MAX
+from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX
 from map_reduce.jobs.scheduling.stored import (
     CELLS_PER_SHARD,
     FINALS_PER_SHARD,

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.scheduling.ledger import JobTally
+from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import BAD_RECORDS_KEPT_MAX, COUNT_MAX, COUNTERS_MAX, BadRecord, Tally
 
 

@@ -14,8 +14,8 @@ from map_reduce.jobs.master.journal import (
     Fenced,
     Journal,
 )
+from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, labels
-from map_reduce.jobs.scheduling.tasks import Commit
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth

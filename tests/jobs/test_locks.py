@@ -13,10 +13,13 @@ from guards import guard, guarded
 from simulated_ring import after, cut_off, masters_of, run_of
 
 from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.master import master as master_module
 from map_reduce.jobs.master import registry, watcher
+from map_reduce.jobs.master.job_watch import JobWatch
+from map_reduce.jobs.master.mailbox import Mailbox
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.registry import Masters
-from map_reduce.jobs.master.watcher import JobWatch, Watcher
+from map_reduce.jobs.master.watcher import Watcher
 from map_reduce.messages import (
     AttemptId,
     CheckFunctions,
@@ -42,27 +45,36 @@ class Shut:
         return getattr(self._what, name)
 
 
-LOCKS = {
-    "_lock": {
-        *("_name", "_journal", "_scheduler", "_writing", "_unwritten", "_ending"),
-        *("_is_waiting", "_waiting_for", "_last_word"),
-    },
-    "_turn": {"_time_has_passed", "_is_at_work", "_is_over"},
+LOCKED_IN_MASTER = {
+    *("_name", "_journal", "_scheduler", "_writing", "_unwritten", "_ending"),
+    *("_is_waiting", "_waiting_for", "_last_word"),
 }
-"""Of a master, with what each guards."""
+"""The attributes of a master that its lock guards."""
 
 
-class GuardedMaster(JobMaster):
-    """Its attributes change with their lock held, and its progress is told so."""
+class GuardedMailbox(Mailbox[Any]):
+    """Its attributes change with its lock held."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
-        guard(self, self._turn, "_queue")
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        guard(self, self._lock, "_queue")
         self._made = True
 
     def __setattr__(self, name: str, value: Any) -> None:
-        for lock, names in LOCKS.items() if "_made" in self.__dict__ else ():
-            assert name not in names or getattr(self, lock).locked(), f"{name} without {lock}"
+        assert "_made" not in self.__dict__ or self._lock.locked(), f"{name} without the lock"
+        super().__setattr__(name, value)
+
+
+class GuardedMaster(JobMaster):
+    """Its attributes change with their lock held, and its progress is read with it."""
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self._made = True
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if "_made" in self.__dict__ and name in LOCKED_IN_MASTER:
+            assert self._lock.locked(), f"{name} without the lock"
         super().__setattr__(name, value)
 
     def _progress(self) -> Any:
@@ -85,8 +97,8 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         monkeypatch.setattr(kind, "__init__", init)
 
     def shut(self: Any) -> None:
-        self._services = Shut(self._services, self._lock)
-        guard(self, self._lock, "_checks")
+        self._state = self._reporter._state = Shut(self._state, self._lock)
+        guard(self._checker, self._checker._lock, "_checks")
 
     def watch(self: Any) -> None:
         guard(self, self._lock, "_jobs", "_views")
@@ -98,6 +110,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     after(Masters, lambda self: guard(self, self._lock, "_jobs", "_released"))
     after(Masters, found.append)
     monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
+    monkeypatch.setattr(master_module, "Mailbox", GuardedMailbox)
     monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
     return found
 

@@ -11,9 +11,10 @@ import pytest
 from simulated_ring import after, cut_off, masters_of, run_of
 
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.master import Orders
+from map_reduce.jobs.master.orders import Orders
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.jobs.scheduling.stored import labels
-from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Start, Stop
 from map_reduce.jobs.steps import Crew, bits_of
 from map_reduce.messages import (
     OVER,

@@ -6,12 +6,12 @@ from hypothesis import strategies as st
 from scheduling_fakes import items, job
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.scheduling.ledger import (
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.partitioning import (
     CELLS_MAX,
     PARTITIONS_MAX,
     REDUCE_TASK_BYTES_MAX,
     REDUCE_TASK_BYTES_MIN,
-    Ledger,
     check_cut,
     group_partitions,
     partitions_for,

@@ -11,13 +11,10 @@ import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore, TieredBlockStore
-from map_reduce.jobs.executor.fetch import (
-    FILE_BYTES_MIN,
-    Links,
-    Shuffling,
-    answers_about_map_outputs,
-    files_of,
-)
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.same_machine import FILE_BYTES_MIN
+from map_reduce.jobs.executor.shuffle import Shuffling
+from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs, files_of
 from map_reduce.messages import (
     AttemptId,
     BlockRef,

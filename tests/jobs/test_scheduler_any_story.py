@@ -21,7 +21,7 @@ from scheduling_fakes import (
     scheduler_of,
 )
 
-from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Cancel
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Cancel
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -69,8 +69,6 @@ class AnyStory(RuleBasedStateMachine):
     def one(self, things, number):
         return list(things)[number % len(things)]
 
-    # ---------------------------------------------------------------- masters
-
     @rule(number=pick, deaf=st.booleans())
     def the_master_dies(self, number, deaf):
         nodes = self.cluster.nodes
@@ -89,8 +87,6 @@ class AnyStory(RuleBasedStateMachine):
 
     def send(self, event):
         self.cluster.events.append(event)
-
-    # ---------------------------------------------------------------- events on their way
 
     @precondition(lambda self: self.cluster.events)
     @rule(number=pick, repeat=st.booleans())
@@ -111,8 +107,6 @@ class AnyStory(RuleBasedStateMachine):
     def an_event_is_lost(self, number):
         self.cluster.events.remove(self.one(self.cluster.events, number))
 
-    # ---------------------------------------------------------------- starts
-
     @precondition(lambda self: self.cluster.starts)
     @rule(number=pick, quickly=st.booleans())
     def a_start_is_taken(self, number, quickly):
@@ -128,8 +122,6 @@ class AnyStory(RuleBasedStateMachine):
         else:
             self.cluster.starts.remove(start)
         self.send(AttemptRefused(start.attempt, start.node, busy, "for a test"))
-
-    # ---------------------------------------------------------------- attempts
 
     @precondition(lambda self: self.cluster.running())
     @rule(number=pick)
@@ -224,8 +216,6 @@ class AnyStory(RuleBasedStateMachine):
             GivenBack(attempt, attempt.epoch, stranger, Rest(first + 1, first + 1, 0, 1.0, 0.0))
         )
 
-    # ---------------------------------------------------------------- nodes and time
-
     @precondition(lambda self: self.cluster.nodes)
     @rule(number=pick, noticed=st.booleans())
     def a_node_crashes(self, number, noticed):
@@ -260,8 +250,6 @@ class AnyStory(RuleBasedStateMachine):
     def the_user_cancels(self, really):
         if really == 30:
             self.cluster.feed(Cancel("enough"))
-
-    # ---------------------------------------------------------------- the end
 
     def teardown(self):
         if not hasattr(self, "cluster"):

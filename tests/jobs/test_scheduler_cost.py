@@ -5,7 +5,8 @@ from collections import deque
 
 from scheduling_fakes import items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.tasks import Commit, Committed, Finish, NodesKnown, NodeSlots, Start
+from map_reduce.jobs.scheduling.effects import Commit, Finish, Start
+from map_reduce.jobs.scheduling.events import Committed, NodesKnown, NodeSlots
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,

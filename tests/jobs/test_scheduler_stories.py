@@ -19,14 +19,13 @@ from scheduling_fakes import (
 )
 
 from map_reduce import errors
-from map_reduce.jobs.scheduling.tasks import (
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
     Cancel,
     NodesKnown,
     NodeSlots,
-    Start,
-    Stop,
     Tick,
 )
 from map_reduce.messages import (
@@ -67,9 +66,6 @@ def failure_of(cluster):
 
 def starts_on(cluster, at):
     return [start for start in cluster.all_starts if start.node == at]
-
-
-# ------------------------------------------------------------------ a job's way
 
 
 def test_a_job_without_input_is_done_at_once():
@@ -150,9 +146,6 @@ def test_parts_are_in_order_whichever_reduce_task_ends_first():
         cluster.feed(cluster.end(at, attempt, ReduceOutput(part, Counts())))
         cluster.take_all()
     assert [part.records for part in cluster.ending.parts] == list(range(16))
-
-
-# ------------------------------------------------------------------ who gets what
 
 
 def test_few_tasks_are_spread_over_the_nodes():
@@ -277,9 +270,6 @@ def test_reduce_tasks_of_very_many_sources_are_given_out_one_after_another():
     cluster.check_result()
 
 
-# ------------------------------------------------------------------ what counts
-
-
 def test_a_repeated_report_changes_nothing():
     cluster = of_items(3)
     cluster.join(A)
@@ -356,9 +346,6 @@ def test_an_abandoned_attempt_is_stopped_but_never_a_finished_one():
     cluster.take(other)
     cluster.feed(cluster.end(other.node, other.attempt))
     assert cluster.feed(AttemptTaken(other.attempt, other.node)) == ()
-
-
-# ------------------------------------------------------------------ failures
 
 
 def test_an_error_of_user_code_fails_the_job_and_stops_the_rest():
@@ -450,9 +437,6 @@ def test_after_the_end_nothing_is_done_but_stop_what_still_runs():
     assert cluster.feed(AttemptTaken(start.attempt, start.node)) == (stop,)
     running = (Running(start.attempt, 1, 1),)
     assert cluster.feed(AttemptsRunning("job", start.node, running)) == (stop,)
-
-
-# ------------------------------------------------------------------ lost nodes and outputs
 
 
 def test_attempts_of_a_lost_node_are_given_to_others_and_do_not_count_as_failures():
@@ -622,9 +606,6 @@ def test_a_restarted_node_is_another_one():
     assert cluster.starts[0].node == member(1, incarnation=2)
 
 
-# ------------------------------------------------------------------ slow keys
-
-
 def slow_keys_of(cluster):
     """The first attempt that reduces finds its keys slow. Returns it and its node."""
     [(at, attempt)] = cluster.running()
@@ -719,9 +700,6 @@ def test_slow_keys_change_nothing_without_a_free_slot_or_if_nothing_may_start_tw
         assert not cluster.stops
         cluster.settle()
         cluster.check_result()
-
-
-# ------------------------------------------------------------------ every wait has an end
 
 
 def test_attempts_of_a_silent_node_are_given_up():
@@ -899,9 +877,6 @@ def test_lost_readers_do_no_harm_once_the_input_is_read():
     assert cluster.ending.failure is None
 
 
-# ------------------------------------------------------------------ progress
-
-
 def test_progress_counts_what_runs_and_never_goes_back():
     cluster = of_items(2, input_bytes=200)
     cluster.join(A, B, slots=1)
@@ -942,9 +917,6 @@ def test_bytes_done_end_at_the_total_whatever_the_nodes_counted(total):
         assert cluster.scheduler.progress(cluster.now_s).input_bytes_done == 100 * task
         cluster.end_one("map", task)
     assert cluster.scheduler.progress(cluster.now_s).input_bytes_done == total
-
-
-# ------------------------------------------------------------------ counters
 
 
 def test_counters_are_those_of_the_attempts_that_count():

@@ -18,24 +18,19 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.jobs.executor import fetch as fetching
-from map_reduce.jobs.executor import shuffle_plan
-from map_reduce.jobs.executor.fetch import (
-    THREADS_MAX,
-    Fetcher,
-    Links,
-    LostSource,
-    Shuffling,
-    ranges_of,
-)
-from map_reduce.jobs.executor.shuffle_plan import (
+from map_reduce.jobs.executor import shuffle
+from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.fetch_window import (
     BYTES_MIN,
     SLOW_S,
     TIMEOUT_LARGE_S,
     TIMEOUT_S,
     UNDER_WAY_MAX,
-    FetchPlan,
 )
+from map_reduce.jobs.executor.links import THREADS_MAX, Links
+from map_reduce.jobs.executor.shuffle import LostSource, Shuffling
+from map_reduce.jobs.executor.shuffle_plan import FetchPlan
+from map_reduce.jobs.executor.shuffle_service import ranges_of
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -225,7 +220,7 @@ def order_of(sources, task=0):
     )
 
 
-class GuardedHaul(fetching._Haul):
+class GuardedHaul(shuffle._Haul):
     """Its plan and its end change with its lock held."""
 
     def __init__(self, *given):
@@ -241,18 +236,13 @@ class GuardedHaul(fetching._Haul):
 
 @pytest.fixture
 def world(tmp_path, monkeypatch):
-    monkeypatch.setattr(fetching, "_Haul", GuardedHaul)
-    monkeypatch.setattr(
-        shuffle_plan, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived")
-    )
+    monkeypatch.setattr(shuffle, "_Haul", GuardedHaul)
+    monkeypatch.setattr(shuffle, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived"))
     with ExitStack() as closing:
         made = World(closing, tmp_path)
         guard(made.links, made.links._lock, "_paces")
         guard(made.shuffling, made.shuffling._lock, "_under_way")
         yield made
-
-
-# ---------------------------------------------------------------------- what comes
 
 
 def test_sources_of_many_nodes_come_in_the_order_of_the_work(world):
@@ -279,9 +269,6 @@ def test_a_thousand_small_sources_take_one_request_of_each_node(world):
 def test_a_fetch_without_sources_creates_no_file(world, tmp_path):
     assert world.fetch([]) == []
     assert list(tmp_path.iterdir()) == []
-
-
-# ---------------------------------------------------------------------- what is under way
 
 
 def test_requests_of_all_nodes_are_under_way_side_by_side_up_to_the_bound_of_each(world):
@@ -327,9 +314,6 @@ def test_an_attempt_that_wants_little_does_not_wait_for_one_that_wants_much(worl
     peer.answer(1000)
     assert len(little.end()[0]) == 10
     assert len(much.end()[0]) == 40 * BYTES_MIN
-
-
-# ---------------------------------------------------------------------- what is lost
 
 
 def test_exactly_the_source_that_is_not_there_is_lost(world):
@@ -491,9 +475,6 @@ def test_a_file_that_cannot_be_written_is_an_error_at_once(world, tmp_path):
         fetch.end()
 
 
-# ---------------------------------------------------------------------- who waits no longer
-
-
 def test_one_lost_source_ends_the_wait_for_all_others_and_nothing_more_is_asked(world):
     silent, other = world.peer("a", held=True), world.peer("b")
     lost = Source(other.address, f"{JOB}/map/1", 0, 5)
@@ -566,9 +547,6 @@ def test_a_node_that_closes_in_the_middle_waits_for_nothing(world):
     with pytest.raises(Refused):
         world.fetch([peer.keep(f"{JOB}/map/9", 10)])
     assert len(peer.asked) == UNDER_WAY_MAX
-
-
-# ---------------------------------------------------------------------- the side that has them
 
 
 def test_ranges_are_answered_one_after_another():

@@ -1,6 +1,6 @@
 import pytest
 
-from map_reduce.jobs.scheduling.tasks import (
+from map_reduce.jobs.scheduling.states import (
     FINAL_TASK_TRANSITIONS,
     JOB_TRANSITIONS,
     MAP_TASK_TRANSITIONS,

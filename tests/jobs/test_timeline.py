@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
+from map_reduce.jobs.scheduling.task_report import tasks_of
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.jobs.scheduling.timeline import TimelineKeeper
 from map_reduce.messages import AttemptId, Span, Timeline
@@ -81,7 +82,7 @@ def test_slots_of_a_job_are_used_one_after_another() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), member(2), slots=3)
     cluster.settle()
-    told = cluster.scheduler.tasks(cluster.now_s).timeline
+    told = tasks_of(cluster.scheduler, cluster.now_s).timeline
     assert {lane.slot for lane in told.lanes} == {0, 1, 2}
     assert len(told.lanes) == 6
     for number in range(6):
@@ -97,7 +98,7 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), slots=2)
     cluster.take_all()
-    told = cluster.scheduler.tasks(cluster.now_s + 1.0)
+    told = tasks_of(cluster.scheduler, cluster.now_s + 1.0)
     assert told.waits_for == "all slots are busy"
     assert told.waiting + len(cluster.scheduler.attempts) == 40
     assert {slow.why for slow in told.slow} <= {

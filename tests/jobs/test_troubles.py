@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, failed_at, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.recovery import GATHER_S
+from map_reduce.jobs.scheduling.commits import GATHER_S
 from map_reduce.jobs.scheduling.stored import TROUBLES_BYTES_MAX, Shard
 from map_reduce.messages import AttemptEnded, TaskRules
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.master.watcher import JobWatch, WatchStep
+from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease

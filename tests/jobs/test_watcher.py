@@ -10,11 +10,13 @@ import msgspec
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening
-from map_reduce.jobs.master import registry, watcher
-from map_reduce.jobs.master.context import Changes, Leases, Surroundings
+from map_reduce.jobs.master import watcher
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.leases import Leases
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.jobs.steps import AskNode, FetchBlock
 from map_reduce.messages import (
     BlockRef,
@@ -181,7 +183,7 @@ def test_a_master_whose_process_has_ended_is_followed_at_once(world):
 
 
 def test_a_job_that_cannot_be_watched_is_logged_once_each_time(world, caplog):
-    caplog.set_level("INFO", registry.__name__)
+    caplog.set_level("INFO", watcher.__name__)
     for times in (1, 2):
         world.readable, world.epoch = False, None
         world.rounds(2 * LEASE_S)

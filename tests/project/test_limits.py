@@ -32,9 +32,9 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Job, JsonArray, Options
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.long_poll import HOLDS_MAX, Holds
-from map_reduce.jobs.scheduling.ledger import PARTITIONS_MAX
+from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNTERS_MAX,

@@ -17,7 +17,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from map_reduce.errors import ConfigError, Unreachable
-from map_reduce.jobs.executor.output import WorkDone
+from map_reduce.jobs.executor.work_totals import WorkDone
 from map_reduce.messages import Counts, Failed, Failure, MapOutput, OutputPart, ReduceOutput
 from map_reduce.messages.identifiers import Address
 from map_reduce.server import monitoring

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from map_reduce.jobs.master.context import Leases
+from map_reduce.jobs.master.leases import Leases
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 from map_reduce.transport.peers import ALLOWANCE_S_MAX, AnswerTimes, Lateness
 

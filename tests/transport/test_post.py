@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
-from map_reduce.jobs.master.master import Orders
-from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Start, Stop
+from map_reduce.jobs.master.orders import Orders
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.messages import (
     Answers,
     AttemptId,

@@ -28,7 +28,7 @@ from pyro_by_hand import (
 )
 
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.long_poll import Holds
 from map_reduce.messages import Done, GetJob, Message, Ping, Request
 from map_reduce.messages.identifiers import Address

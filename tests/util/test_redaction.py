@@ -25,7 +25,8 @@ from map_reduce.client.history.records import past_jobs, remembered
 from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history import NEW, History, encoded
+from map_reduce.jobs.history.entries import encoded
+from map_reduce.jobs.history.store import NEW, History
 from map_reduce.messages import PastJob, Progress
 from map_reduce.readers.storage import remote
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments

@@ -35,7 +35,8 @@ from map_reduce.errors import (
     NoNodeError,
     ProtocolError,
 )
-from map_reduce.jobs.history import History, past_job_of, redacted
+from map_reduce.jobs.history.entries import past_job_of, redacted
+from map_reduce.jobs.history.store import History
 from map_reduce.messages import (
     ENDED,
     Failure,

@@ -23,7 +23,7 @@ import msgspec
 from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputError, InputTypeError
-from map_reduce.jobs.scheduling.ledger import PARTITION_INPUT_BYTES
+from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.items import pickle_items

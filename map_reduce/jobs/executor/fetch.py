@@ -3,57 +3,30 @@
 For the driver, a fetch is a single step (``jobs/steps.py``) that keeps its thread. Most of a
 job's bytes come this way, in threads of this module, and resuming a generator for each piece would
 slow it down. The simulator of jobs has its own fetcher.
-
-The number and size of the requests to each other node are limited by a *link*: a lane
-(``transport/threads.py``) with a pace, which is adapted to the time that its requests take
-(:class:`FetchWindow`). All attempts of the node share the links.
 """
 
 from __future__ import annotations
 
 import os
-import stat
-import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 from urllib.parse import quote
 
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import BlockStore
-from map_reduce.errors import (
-    BlockMissingError,
-    ClusterError,
-    MapReduceError,
-    NotListening,
-    NotTrusted,
-    ProtocolError,
-    Refused,
-    Unreachable,
-)
-from map_reduce.jobs.executor.shuffle_plan import (
-    UNDER_WAY_MAX,
-    FetchPlan,
-    FetchRequest,
-    FetchWindow,
-    timeout_s,
-)
+from map_reduce.errors import MapReduceError
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, Shuffling
 from map_reduce.jobs.steps import Steps, in_one
 from map_reduce.messages import (
-    RANGES_MAX,
     AttemptId,
     CheckWork,
-    FilePlace,
-    FilePlaces,
-    GetFiles,
-    GetRanges,
-    Message,
-    NoBlock,
-    Ranges,
+    Failed,
+    Failure,
     ReduceWork,
     SampleWork,
-    Source,
     StartAttempt,
     block_of,
     names,
@@ -61,70 +34,32 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.util.fs import remove
+from map_reduce.util.lazy import Log
 
-# ------------------------------------------------------------------ fetching
+log = Log(__name__)
 
-
-THREADS_MAX = 12
-"""The number of requests under way in all. Each holds one reply in memory."""
-
-PACES_KEPT_MAX = 1024
+Wanted = Callable[[StartAttempt], bool]
+"""Whether an attempt is still wanted."""
 
 
-class Links:
-    """The links of one node. Safe to use from many threads. Its owner closes it after the
-    transport, which ends the requests that its threads wait for."""
+class Fetching(Protocol):
+    """Fetches what attempts need. A node uses :class:`Fetcher`."""
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._paces: dict[Address, FetchWindow] = {}
-        self._lanes = Lanes(
-            "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._under_way_max
-        )
+    def functions_of(self, job_id: str) -> Path | None:
+        """Return the file with a job's functions, or None if it was not fetched."""
 
-    def run(self, node: Address, call: LaneCall) -> None:
-        """Run a call that sends a request to the node, in its turn. Dropped after :meth:`close`."""
-        self._lanes.run(node, call)
+    def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
+        """Fetch an attempt's input. Raises OSError or MapReduceError, such as LostSource."""
 
-    def waiting(self, node: Address) -> int:
-        """How many calls wait for their turn."""
-        return self._lanes.waiting(node)
+    def forget(self, attempt: AttemptId) -> None:
+        """Delete what was fetched for an attempt."""
 
-    def bytes_max(self, node: Address) -> int:
-        """How many bytes to request from the node at a time."""
-        with self._lock:
-            return self._pace(node).bytes_max
+    def stop(self, attempt: AttemptId) -> None: ...
 
-    def took(self, node: Address, length_bytes: int, seconds: float) -> None:
-        """Note how long the answer to a request has taken."""
-        with self._lock:
-            self._pace(node).took(length_bytes, seconds)
+    def forget_job(self, job_id: str) -> None: ...
 
-    def failed(self, node: Address, length_bytes: int) -> bool:
-        """Note that a request got no answer. Returns whether to repeat it with a smaller size."""
-        with self._lock:
-            return self._pace(node).failed(length_bytes)
-
-    def close(self) -> None:
-        """Drop waiting calls, and return when the running ones have ended."""
-        self._lanes.close()
-
-    def _under_way_max(self, node: Address) -> int:
-        with self._lock:
-            return self._pace(node).under_way_max
-
-    def _pace(self, node: Address) -> FetchWindow:
-        pace = self._paces.get(node)
-        if pace is None:
-            if len(self._paces) >= PACES_KEPT_MAX:
-                del self._paces[next(iter(self._paces))]
-            pace = self._paces[node] = FetchWindow()
-        return pace
-
-
-# ------------------------------------------------------------------ fetches
+    def close(self) -> None: ...
 
 
 class Fetcher:
@@ -145,7 +80,7 @@ class Fetcher:
         store: BlockStore,
         links: Links,
         scratch: Path,
-        wanted: Callable[[StartAttempt], bool],
+        wanted: Wanted,
         now_s: Callable[[], float],
         *,
         shuffles: bool = True,
@@ -258,384 +193,11 @@ class Fetcher:
         return tuple(found)
 
 
-# ----------------------------------------------------------------------
-# Fetching map outputs for the attempts that reduce them.
-#
-# Map outputs of this node are read from its own files or memory. Those of other nodes on the same
-# machine are read in place (see the end of this module). All others come over the network, as
-# :class:`FetchPlan` plans it:
-#
-#     attempt's thread ── plan ──▶ requests over links, side by side ──▶ other nodes' map outputs
-#           waits  ◀── complete, or lost ──  their threads write into the attempt's file
-#
-# - **One limit for the node.** Up to three requests are under way to each other node, for all
-#   attempts together, or fewer if they take long. The total is limited too (:class:`Links`).
-# - **Turns.** An attempt has one or a few places in the queue for each node that it needs, and goes
-#   to the end of the queue with each request. So attempts share links evenly.
-# - **Waiting.** Attempts' threads wait for the links' threads, which wait only for other nodes,
-#   with a deadline. An attempt that has failed or is no longer wanted sends no more requests, and
-#   its thread stops waiting even if requests are under way: their answers are dropped.
-
-
-class LostSource(MapReduceError):
-    """A map output cannot be fetched from the node that should have it."""
-
-    def __init__(self, source: Source, why: MapReduceError) -> None:
-        super().__init__(str(why))
-        self.source = source
-
-
-class _Silent(LostSource):
-    """A map output cannot be fetched because its node has not answered for long."""
-
-
-def ranges_of(store: BlockStore, message: GetRanges) -> Message:
-    """Answer a request for parts of map outputs on this node."""
-    found = []
-    for name, offset, length_bytes in message.rows:
-        try:
-            data, _ = store.read(message.prefix + name, offset, length_bytes)
-        except BlockMissingError:
-            return NoBlock(message.prefix + name)
-        if len(data) < length_bytes:
-            return NoBlock(message.prefix + name)
-        found.append(data)
-    return Ranges(b"".join(found))
-
-
-def answers_about_map_outputs(
-    store: BlockStore, me: Address
-) -> dict[type[Message], Callable[[Any], Message]]:
-    """The handlers for requests from nodes that fetch map outputs from the node at ``me``."""
-    return {GetRanges: partial(ranges_of, store), GetFiles: partial(files_of, store, me)}
-
-
-class Shuffling:
-    """Fetches map outputs for the attempts of one node. Safe to use from many threads.
-
-    Args:
-        links: their owner closes them.
-        wanted: whether an attempt is still wanted.
-        now_s: monotonic seconds.
-    """
-
-    def __init__(
-        self,
-        peers: Peers,
-        store: BlockStore,
-        links: Links,
-        wanted: Callable[[StartAttempt], bool],
-        now_s: Callable[[], float],
-    ) -> None:
-        self._peers = peers
-        self._store = store
-        self._links = links
-        self._wanted = wanted
-        self._now_s = now_s
-        self._lock = threading.Lock()
-        self._under_way: set[_Haul] = set()
-        self._closed = False
-
-    def fetch(
-        self, order: StartAttempt, work: ReduceWork, make_folder: Callable[[], Path]
-    ) -> tuple[LocalSource, ...]:
-        """Fetch the work's sources. Returns their places in local files, in the work's order.
-
-        Args:
-            make_folder: creates the folder for one file with all fetched data, since creating many
-                files is slow. Called only if there is such data.
-
-        Raises:
-            LostSource: a source cannot be fetched.
-            Refused: the attempt is no longer wanted.
-            OSError: the file cannot be written.
-        """
-        found: dict[int, LocalSource] = {}
-        small: dict[int, bytes] = {}
-        elsewhere: list[int] = []
-        for number, source in enumerate(work.sources):
-            if source.node != self._peers.member.address:
-                elsewhere.append(number)
-            elif (data := self._store.bytes_of(source.name)) is not None:
-                small[number] = data[source.offset : source.offset + source.length_bytes]
-                if len(small[number]) < source.length_bytes:
-                    raise LostSource(source, _not_here(source))
-            elif (path := self._store.path_of(source.name)) is not None:
-                found[number] = LocalSource(path, source.offset, source.length_bytes)
-            else:
-                raise LostSource(source, _not_here(source))
-        found |= sources_on_this_machine(self._peers, work, elsewhere, make_folder)
-        elsewhere = [number for number in elsewhere if number not in found]
-        if small or elsewhere:
-            path, at = make_folder() / SOURCES, 0
-            with open(path, "wb") as file:  # buffered, so that a short write raises an error
-                for number, data in small.items():
-                    file.write(data)
-                    found[number] = LocalSource(path, at, len(data))
-                    at += len(data)
-            plan = FetchPlan(work, elsewhere, self._peers.member.address, at)
-            self._carry_out(_Haul(order, plan, path, self._now_s()))
-            for number, at in plan.places.items():
-                found[number] = LocalSource(path, at, work.rows[number][3])
-        return tuple(found[number] for number in range(len(work.rows)))
-
-    def stop(self, concerns: Callable[[AttemptId], bool]) -> None:
-        """Stop fetching for some attempts, which are no longer wanted."""
-        with self._lock:
-            stopped = [haul for haul in self._under_way if concerns(haul.order.attempt)]
-        for haul in stopped:
-            haul.fail(Refused("the attempt was cancelled"))
-
-    def close(self) -> None:
-        """Stop all fetching and refuse later requests. Does not wait for requests under way."""
-        self._closed = True
-        self.stop(lambda attempt: True)
-
-    def _carry_out(self, haul: _Haul) -> None:
-        plan = haul.plan
-        if not plan.left_bytes:
-            return
-        with self._lock:
-            closed = self._closed
-            self._under_way.add(haul)
-        try:
-            if closed or not self._wanted(haul.order):  # from here on stop() finds it
-                raise Refused("the attempt was cancelled")
-            for node in plan.nodes:
-                places = min(UNDER_WAY_MAX, plan.runs(node, self._links.bytes_max(node)))
-                for _ in range(places):
-                    self._links.run(node, partial(self._step, haul, node))
-            haul.wait()
-        finally:
-            with self._lock:
-                self._under_way.discard(haul)
-
-    # ------------------------------------------------------------------ in the links' threads
-
-    def _step(self, haul: _Haul, node: Address) -> bool:
-        """Fetch one run. Returns whether to fetch another."""
-        try:
-            run = haul.take(node, self._links.bytes_max(node))
-            if run is None:
-                return False
-            begun_s = self._now_s()
-            try:
-                data = self._ask(haul.plan, run)
-            except _Silent as silent:
-                self._tell_others(silent, node, begun_s)
-                raise
-            if data is None:
-                haul.put_back(run)
-            else:
-                haul.bring(run, data)
-        except Exception as error:  # noqa: BLE001  # the attempt's thread waits
-            haul.fail(error)
-            return False
-        return True
-
-    def _ask(self, plan: FetchPlan, run: FetchRequest) -> bytes | None:
-        """Request a run. Returns its bytes, or None if it must be requested again in smaller runs.
-
-        Raises:
-            LostSource: a source in the run, or the node, cannot be reached.
-        """
-        length_bytes = run.length_bytes
-        begun_s = self._now_s()
-        try:
-            reply = self._peers.request(
-                run.node,
-                plan.request(run),
-                Ranges,
-                NoBlock,
-                timeout_s=timeout_s(length_bytes),
-            )
-            if isinstance(reply, NoBlock):
-                lost = plan.source_called(run, reply.name)
-                raise LostSource(lost, _not_here(lost))
-            if len(reply.data) != length_bytes:
-                raise ProtocolError(
-                    f"{run.node} sent {len(reply.data)} bytes of map outputs, asked for "
-                    f"{length_bytes}"
-                )
-        except LostSource:
-            raise
-        except MapReduceError as error:
-            silent = isinstance(error, Unreachable)
-            gone = isinstance(error, NotListening | NotTrusted)
-            if silent and not gone and self._links.failed(run.node, length_bytes):
-                return None
-            kind = _Silent if silent and not gone else LostSource
-            raise kind(plan.source(run.parts[0].number), error) from error
-        self._links.took(run.node, length_bytes, self._now_s() - begun_s)
-        return reply.data
-
-    def _tell_others(self, silent: _Silent, node: Address, begun_s: float) -> None:
-        """Also fail the attempts that have waited in the silent node's queue since the request
-        began. Otherwise each would find out in turn, after the same wait."""
-        with self._lock:
-            waiting = [haul for haul in self._under_way if haul.since_s <= begun_s]
-        for haul in waiting:
-            haul.fail_waiting_for(node, silent)
-
-
-class _Haul:
-    """The sources that are fetched for one attempt, until they are complete or one fails."""
-
-    def __init__(self, order: StartAttempt, plan: FetchPlan, path: Path, since_s: float) -> None:
-        self.order = order
-        self.plan = plan
-        self.since_s = since_s
-        self._path = path
-        self._lock = threading.Lock()
-        self._over = threading.Event()
-        self._error: Exception | None = None
-
-    def take(self, node: Address, bytes_max: int) -> FetchRequest | None:
-        """The next run to request from the node, or None if there is none."""
-        with self._lock:
-            return None if self._over.is_set() else self.plan.take(node, bytes_max)
-
-    def put_back(self, run: FetchRequest) -> None:
-        with self._lock:
-            self.plan.put_back(run)
-
-    def bring(self, run: FetchRequest, data: bytes) -> None:
-        """Write a run's bytes.
-
-        The file is opened for each write, and only while the attempt waits. So no file stays open
-        afterwards, and nothing is written to a file that belongs to another attempt by then.
-        """
-        if self._over.is_set():
-            return
-        view, at = memoryview(data), run.at
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            while view:
-                written = os.pwrite(descriptor, view, at)
-                view, at = view[written:], at + written
-        finally:
-            os.close(descriptor)
-        with self._lock:
-            self.plan.arrived(run)
-            if not self.plan.left_bytes:
-                self._over.set()
-
-    def fail(self, error: Exception) -> None:
-        """Stop: a source cannot be fetched or is not wanted. Only the first reason counts."""
-        with self._lock:
-            if not self._over.is_set():
-                self._error = error
-                self._over.set()
-
-    def fail_waiting_for(self, node: Address, why: LostSource) -> None:
-        """Fail if something still has to be requested from this node."""
-        run = self.take(node, 1) if node in self.plan.nodes else None
-        if run is not None:
-            self.fail(LostSource(self.plan.source(run.parts[0].number), why))
-
-    def wait(self) -> None:
-        """Return when everything is there. Raises the reason if fetching has failed."""
-        self._over.wait()
-        if self._error is not None:
-            raise self._error
-
-
-def _not_here(source: Source) -> BlockMissingError:
-    return BlockMissingError(
-        f"{source.node} does not have block {source.name}, or only a part of it"
-    )
-
-
-# ----------------------------------------------------------------------
-# Reading map outputs of other nodes on this machine in place.
-#
-# Nodes on loopback are on one machine. Without certificates they also belong to one user, who can
-# read all their files; with certificates that is not certain. So a node asks another one on
-# loopback for its files: the path of each, and its device, inode and size. It makes a hard link to
-# the file in the attempt's own folder, and checks that the link is the expected file, a plain file,
-# and owned by this user. If any of that fails (another user, a container's own file system, another
-# disk, a deleted file), the node requests the bytes as from any other node.
-#
-# The link keeps the file's bytes until the attempt has ended, even if the other node deletes the
-# file or dies.
-
-
-SOURCES = "sources"
-"""The name of the file with all fetched sources of an attempt."""
-
-FILE_BYTES_MIN = 64 << 10
-"""Smaller parts of a map output are cheaper to request together with others."""
-
-NOWHERE = FilePlace("", 0, 0, 0)
-
-
-def files_of(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
-    """Answer a request for the paths of map outputs. Nodes that are not on loopback get none."""
-    if not me.is_loopback:
-        return FilePlaces(())
-    return FilePlaces(tuple(_place(store, message.prefix + name) for name in message.names))
-
-
-def _place(store: BlockStore, name: str) -> FilePlace:
-    if store.bytes_of(name) is not None:  # path_of() would write it to disk
-        return NOWHERE
-    path = store.path_of(name)
-    try:
-        found = None if path is None else os.stat(path)
-    except OSError:
-        found = None  # deleted just now
-    if found is None:
-        return NOWHERE
-    return FilePlace(str(path), found.st_dev, found.st_ino, found.st_size)
-
-
-def sources_on_this_machine(
-    peers: Peers, work: ReduceWork, numbers: Iterable[int], make_folder: Callable[[], Path]
-) -> dict[int, LocalSource]:
-    """Link those of the given sources that can be read in place.
-
-    Args:
-        numbers: numbers of sources on other nodes.
-        make_folder: creates the folder for the links.
-    """
-    if not peers.member.address.is_loopback:
-        return {}
-    of_node: dict[int, list[int]] = {}
-    for number in numbers:
-        place, _, _, length_bytes = work.rows[number]
-        if length_bytes >= FILE_BYTES_MIN and work.nodes[place].is_loopback:
-            of_node.setdefault(place, []).append(number)
-    found: dict[int, LocalSource] = {}
-    for place, asked in of_node.items():
-        for begin in range(0, len(asked), RANGES_MAX):
-            some = asked[begin : begin + RANGES_MAX]
-            message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in some))
-            try:
-                files = peers.request(work.nodes[place], message, FilePlaces).files
-            except ClusterError:  # its bytes are requested instead, with more patience
-                break
-            for number, file in zip(some, files, strict=False):
-                _, _, offset, length_bytes = work.rows[number]
-                if not file.path or offset + length_bytes > file.size_bytes:
-                    continue
-                name = make_folder() / f"source-{number}"
-                if _is_linked(file, name):
-                    found[number] = LocalSource(name, offset, length_bytes)
-    return found
-
-
-def _is_linked(file: FilePlace, name: Path) -> bool:
-    """Make ``name`` a hard link to the file. Returns whether it is the expected file."""
-    try:
-        os.link(file.path, name, follow_symlinks=False)
-        got = os.lstat(name)
-    except (OSError, ValueError):  # ValueError: no file can have this name
-        return False
-    if (
-        stat.S_ISREG(got.st_mode)
-        and got.st_uid == os.getuid()
-        and (got.st_dev, got.st_ino, got.st_size) == (file.device, file.inode, file.size_bytes)
-    ):
-        return True
-    name.unlink()
-    return False
+def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:
+    """Return the outcome of an attempt that ``node`` could not give to a worker."""
+    if not isinstance(error, MapReduceError | OSError):
+        log.exception("%s could not be started", order.attempt)
+    lost = (error.source,) if isinstance(error, LostSource) else ()
+    kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
+    message = f"node {node} could not fetch what {order.attempt} needs: {error}"
+    return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))

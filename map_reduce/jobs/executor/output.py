@@ -1,36 +1,33 @@
-"""Keeps the lines that tasks print, until a client fetches them."""
+"""Keeps the lines that tasks print, until a client fetches them.
+
+For each job the node keeps the first and the latest lines, half a mebibyte of each, and the number
+of lines cut between them. If memory runs short, the jobs with the oldest output are dropped.
+"""
 
 from __future__ import annotations
 
 import threading
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.messages import (
-    Failed,
-    GetOutput,
-    MapOutput,
-    Outcome,
-    ReduceOutput,
-    TaskOutput,
-    WrittenLine,
-)
-
-# ------------------------------------------------------------------ carrying attempts out
-
+from map_reduce.messages import GetOutput, TaskOutput, WrittenLine
 
 HALF_BYTES_MAX = 512 << 10
 """Limit for a job's first lines, and again for its latest ones."""
 
+
 JOBS_BYTES_MAX = 32 << 20
 """Limit for all jobs together."""
 
+
 ANSWER_BYTES_MAX = 256 << 10
+
+
 LINE_CHARACTERS_MAX = 4000
+
 
 LINE_BYTES = 200
 """The approximate size of a line besides its text."""
@@ -134,53 +131,3 @@ def _cut(line: WrittenLine) -> WrittenLine:
         return line
     text = f"{line.text[:LINE_CHARACTERS_MAX]}… ({more:,} more characters)"
     return msgspec.structs.replace(line, text=text)
-
-
-class WorkSoFar(NamedTuple):
-    """Attempts by phase and whether they failed; jobs by the phase in which they ended."""
-
-    attempts: dict[tuple[str, bool], int]
-    jobs: dict[str, int]
-    read_bytes: int
-    shuffled_bytes: int
-    spilled_bytes: int
-    cpu_s: float
-
-
-class WorkDone:
-    """The sums of one node. Safe to use from many threads."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._attempts: Counter[tuple[str, bool]] = Counter()
-        self._jobs: Counter[str] = Counter()
-        self._read_bytes = self._shuffled_bytes = self._spilled_bytes = 0
-        self._cpu_s = 0.0
-
-    def attempt_ended(self, phase: str, outcome: Outcome) -> None:
-        """Add an attempt at a task that this node carried out."""
-        with self._lock:
-            self._attempts[phase, isinstance(outcome, Failed)] += 1
-            if not isinstance(outcome, MapOutput | ReduceOutput):
-                return
-            if phase == "reduce":
-                self._shuffled_bytes += outcome.counts.bytes_in
-            else:
-                self._read_bytes += outcome.counts.bytes_in
-            self._spilled_bytes += outcome.counts.spilled_bytes
-            self._cpu_s += outcome.counts.user_s
-
-    def job_ended(self, phase: str) -> None:
-        with self._lock:
-            self._jobs[phase] += 1
-
-    def so_far(self) -> WorkSoFar:
-        with self._lock:
-            return WorkSoFar(
-                dict(self._attempts),
-                dict(self._jobs),
-                self._read_bytes,
-                self._shuffled_bytes,
-                self._spilled_bytes,
-                self._cpu_s,
-            )

@@ -1,24 +1,48 @@
-"""Keeps track of the attempts on a node, by job."""
+"""Keeps track of the attempts on a node, by job.
+
+The node keeps an attempt from the master's order until the master has accepted its report::
+
+    accepted ─▶ runs ─▶ ended, to be reported ─▶ reported ─▶ kept for another master
+                             ▲                                   │
+                             └── adopted: not in the ledger ─────┘
+
+- **One master at a time.** The node works for the master with the highest epoch that it knows, and
+  refuses messages with a lower one.
+- **Adoption.** A new master sends what its ledger contains. Running attempts continue and report to
+  it; ended attempts that are not in the ledger are reported again. The answer lists both: the new
+  master waits for no others.
+- **A report counts only for the master that accepted it.** If another master takes over while a
+  report is under way, the old master's answer counts for nothing, and the report is sent again.
+- **Room.** If many jobs have work for a node, it refuses most of them. They need not keep
+  asking: as attempts end, the node invites as many masters as it has room for. The longest wait
+  comes first; twice the priority counts as twice the wait. New jobs also need a seat
+  (``admission.py``).
+- **Returned input records** (``scheduling/task_sizer.py``). The node reports them until the master
+  confirms. A new master learns the input record before which the attempt ends.
+- **Silence.** If a master does not answer or does not know the job, the node asks the job's
+  watchers. It gives a job up only if no node has known it for a long time.
+- **The end** of a job is announced only by nodes that know it from the job's record. It is
+  never concluded from silence.
+"""
 
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
 
 from map_reduce.jobs.executor.admission import Admission
+from map_reduce.jobs.executor.kept_outcomes import KeptOutcomes
 from map_reduce.messages import (
     AdoptJob,
     Answer,
     AttemptEnded,
     AttemptId,
     Busy,
-    CheckWork,
     Done,
-    Functions,
     GivenBack,
     JobAdopted,
     JobOver,
@@ -35,14 +59,15 @@ from map_reduce.messages import (
     StopAttempt,
     names,
 )
-from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
 
 SIGNS_AT_ONCE_MAX = 50
 
+
 SIGNS_PER_S_MAX = 200
 """If a node works for more jobs than that, it sends each master fewer signs of life,"""
+
 
 SIGN_PAUSE_S_MAX = TASKS_SILENT_S / 4
 """but still several before the master considers the node dead."""
@@ -104,8 +129,6 @@ class Services:
         self._give_up_s = give_up_s
         self._is_over = is_over
         self._holds = holds
-
-    # ------------------------------------------------------------------ what masters say
 
     def take(self, order: StartAttempt) -> tuple[Answer, bool]:
         """Return the answer to an order, and whether to begin the attempt now."""
@@ -223,8 +246,6 @@ class Services:
         self._kept.forget(job_id)
         self._admission.forget(job_id)
 
-    # ------------------------------------------------------------------ what masters are told
-
     def wants(self, order: StartAttempt) -> bool:
         return self.orders.get(order.attempt) is order
 
@@ -312,8 +333,6 @@ class Services:
         """The master of each job that this node works for, with attempts or not."""
         return {job_id: service.master for job_id, service in self._jobs.items()}
 
-    # ------------------------------------------------------------------ silence
-
     def heard_of(self, job_id: str) -> None:
         """Note that the master has answered."""
         if (service := self._jobs.get(job_id)) is not None:
@@ -343,65 +362,3 @@ class Services:
 def _has_bit(bits: bytes, number: int) -> bool:
     byte = number // 8
     return byte < len(bits) and bool(bits[byte] >> number % 8 & 1)
-
-
-# ----------------------------------------------------------------------
-# Reported outcomes, kept for the next master.
-#
-# A master can die after it accepted a report and before the ledger contains it. Then the next
-# master asks for what is not in the ledger, and the report is sent again. A ledger is written
-# within about a second, so only recent outcomes are ever needed. So the oldest are dropped first.
-
-
-KEPT_BYTES_MAX = 16 << 20
-NO_FUNCTIONS = Functions(b"", None, b"")
-
-
-class _Kept(NamedTuple):
-    order: StartAttempt  # without its work and functions
-    end: int | None  # the input record before which it ends; None: the end of its split
-    outcome: bytes  # encoded, since a tuple of thousands of sizes is much smaller so
-
-
-class KeptOutcomes:
-    """Keeps reported outcomes. Not thread-safe: its owner holds a lock."""
-
-    def __init__(self) -> None:
-        self._kept: OrderedDict[AttemptId, _Kept] = OrderedDict()
-        self._bytes = 0
-
-    def __len__(self) -> int:
-        return len(self._kept)
-
-    def __contains__(self, attempt: AttemptId) -> bool:
-        return attempt in self._kept
-
-    def keep(self, order: StartAttempt, end: int | None, outcome: Outcome) -> None:
-        """Keep a reported outcome, and the part of its order that is needed to report it again."""
-        bare = msgspec.structs.replace(order, work=CheckWork(), functions=NO_FUNCTIONS)
-        encoded = msgspec.msgpack.encode(outcome)
-        self._kept[order.attempt] = _Kept(bare, end, encoded)
-        self._bytes += len(encoded)
-        while self._bytes > KEPT_BYTES_MAX:
-            self._drop(next(iter(self._kept)))
-
-    def take(self, job_id: str) -> list[tuple[StartAttempt, int | None, Outcome]]:
-        """Remove and return all kept outcomes of a job."""
-        taken = []
-        for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
-            kept = self._drop(attempt)
-            outcome: Outcome = msgpack_decoder(Outcome).decode(  # type: ignore[arg-type]  # a union
-                kept.outcome
-            )
-            taken.append((kept.order, kept.end, outcome))
-        return taken
-
-    def forget(self, job_id: str) -> None:
-        """Drop all kept outcomes of a job."""
-        for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
-            self._drop(attempt)
-
-    def _drop(self, attempt: AttemptId) -> _Kept:
-        kept = self._kept.pop(attempt)
-        self._bytes -= len(kept.outcome)
-        return kept

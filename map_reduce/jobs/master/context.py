@@ -2,146 +2,22 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Protocol
 
 import msgspec
 
-from map_reduce.errors import ClusterError
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.tasks import NodeSlots
-from map_reduce.jobs.steps import AskNode, Crew, Driver, Steps, tell
-from map_reduce.messages import (
-    ENDED,
-    Busy,
-    EndJob,
-    GetJob,
-    GetNode,
-    JobOver,
-    JobStatus,
-    NodeStatus,
-    NoJob,
-    Order,
-    PastJob,
-)
-from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
-from map_reduce.records.steps import FindOwners
-from map_reduce.ring.lookup import replica_group, survey
+from map_reduce.jobs.steps import Crew, Driver, Steps, tell
+from map_reduce.messages import EndJob, Order, PastJob
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
-from map_reduce.transport.peers import AnswerHeard, Peers, perform
+from map_reduce.transport.peers import AnswerHeard
 from map_reduce.transport.threads import run_guarded
-from map_reduce.util.lazy import Log
-
-log = Log(__name__)
-
-
-# ----------------------------------------------------------------------
-# Changes of jobs and checks, for waiting threads in the same process.
-#
-# A thread that waits first listens, then asks, and if the answer was "not yet", waits for the next
-# change. So it misses no change between asking and waiting. This wakes clients in the node's own
-# process; for other clients, the node holds the request (``long_poll.py``).
-
-
-class Changes:
-    """Which functions to call at which name's changes. Safe to use from many threads."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._waiting: dict[str, list[Callable[[], None]]] = {}
-
-    def note(self, name: str) -> None:
-        """Report a change. Never waits."""
-        with self._lock:
-            for wake in self._waiting.get(name, ()):
-                wake()
-
-    def listen(self, name: str, wake: Callable[[], None]) -> None:
-        """Call ``wake`` at each change of ``name``. It must not wait."""
-        with self._lock:
-            self._waiting.setdefault(name, []).append(wake)
-
-    def leave(self, name: str, wake: Callable[[], None]) -> None:
-        """Undo :meth:`listen`. After this returns, ``wake`` is no longer called."""
-        with self._lock:
-            self._waiting[name].remove(wake)
-            if not self._waiting[name]:
-                del self._waiting[name]
-
-    @contextmanager
-    def hearing(self, name: str) -> Iterator[threading.Event]:
-        """An event that each change of ``name`` sets during the ``with`` block."""
-        event = threading.Event()
-        self.listen(name, event.set)
-        try:
-            yield event
-        finally:
-            self.leave(name, event.set)
-
-
-# ----------------------------------------------------------------------
-# Asking the nodes at a job's place on the ring for its master.
-
-
-NO_PARTS = 1 << 40
-"""As the first part: no part of the result is wanted."""
-
-
-def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
-    """Ask for the latest master of a job. Returns None if no node knows the job."""
-    found: JobStatus | None = None
-    question, kinds = GetJob(job_id, NO_PARTS), (JobStatus, Busy, NoJob)
-    try:
-        group = replica_group((yield FindOwners(identifier_of(job_id))), replicas)
-    except ClusterError:
-        return None
-    for member in group:
-        try:
-            reply = yield AskNode(member.address, question, kinds)
-        except ClusterError:
-            continue
-        if isinstance(reply, JobStatus):
-            if reply.progress.phase in ENDED:
-                return JobOver(job_id)
-            if found is None or reply.epoch > found.epoch:
-                found = reply
-    return found
-
-
-class Leases:
-    """The length of leases; see the module's docstring. Safe to use from many threads.
-
-    Args:
-        lease_s: the length if the node has few masters and is on time.
-        allowance_s: how much time this node adds for others now, since it runs late itself.
-    """
-
-    def __init__(self, lease_s: float, allowance_s: Callable[[], float] = lambda: 0.0) -> None:
-        self._lease_s = lease_s
-        self._allowance_s = allowance_s
-        self._lock = threading.Lock()
-        self._masters = 0
-
-    @contextmanager
-    def one_more(self) -> Iterator[None]:
-        """Count one more master during the ``with`` block."""
-        with self._lock:
-            self._masters += 1
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._masters -= 1
-
-    @property
-    def lease_s(self) -> float:
-        all_renewed_s = self._masters * RENEWALS_PER_LEASE / RENEWALS_PER_S_MAX
-        wanted_s = max(self._lease_s, all_renewed_s) + self._allowance_s()
-        return min(wanted_s, LEASE_TIMES_MAX * self._lease_s)
 
 
 class Self(Protocol):
@@ -224,70 +100,3 @@ class Surroundings(msgspec.Struct, frozen=True):
     def close(self) -> None:
         self.orders.close()
         self.driver.close()
-
-
-# ------------------------------------------------------------------ the nodes of the ring
-
-
-class Directory:
-    """The nodes of the ring, as last seen.
-
-    Args:
-        view: returns all members of the ring if they are known without asking (``Ring.members``).
-        slots: of this node, which is always in the list.
-        changed: called with the new list, from the thread of :meth:`refresh`.
-    """
-
-    def __init__(
-        self,
-        peers: Peers,
-        view: Callable[[], tuple[Member, ...] | None],
-        slots: int,
-        changed: Callable[[tuple[NodeSlots, ...]], None],
-    ) -> None:
-        self._peers = peers
-        self._view = view
-        self._slots = slots
-        self._changed = changed
-        self._lock = threading.Lock()
-        self._nodes: tuple[NodeSlots, ...] = (self._me,)
-
-    @property
-    def _me(self) -> NodeSlots:
-        return NodeSlots(self._peers.member, self._slots)
-
-    @property
-    def nodes(self) -> tuple[NodeSlots, ...]:
-        with self._lock:
-            return self._nodes
-
-    def refresh(self) -> None:
-        """Update the list of nodes. If the walk of the ring fails, nothing changes."""
-        try:
-            members = self._view() or perform(survey([self._me.member]), self._peers.ask)
-        except ClusterError as error:
-            log.info("the nodes of the ring could not be listed: %s", error)
-            return
-        known = {node.member: node for node in self.nodes}
-        known[self._me.member] = self._me
-        nodes = []
-        for member in members:
-            node = known.get(member) or self._ask(member)
-            if node is not None:
-                nodes.append(node)
-        if self._me not in nodes:
-            nodes.append(self._me)
-        new = tuple(sorted(nodes, key=lambda node: node.member))
-        with self._lock:
-            if new == self._nodes:
-                return
-            self._nodes = new
-        self._changed(new)
-
-    def _ask(self, member: Member) -> NodeSlots | None:
-        try:
-            node = self._peers.request(member.address, GetNode(), NodeStatus)
-        except ClusterError as error:
-            log.info("node %s did not report its status: %s", member, error)
-            return None
-        return NodeSlots(node.member, node.slots)

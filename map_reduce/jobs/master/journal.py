@@ -1,4 +1,15 @@
-"""Writes the records of a job on behalf of its master."""
+"""Writes the records of a job on behalf of its master.
+
+The journal writes the lease, the ledger and the end. Its writes carry the master's epoch. After
+another master has taken over, the records refuse them, and the old master gets :class:`Fenced`. A
+call that raises Unreachable or Undecided can be repeated as it is: each write replaces the whole
+payload of a record, so writing it twice does no harm.
+
+A record that was never written stays with the members that it was created for, and is lost with a
+majority of them: members only look after records that exist. So if a job's tasks take longer than a
+moment, all its shards are written once at its start, a few at a time, long before they contain
+anything. From then on they move away from lost nodes.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +21,8 @@ from typing import Concatenate, ParamSpec, TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError
+from map_reduce.jobs.scheduling.effects import Commit
+from map_reduce.jobs.scheduling.events import Written
 from map_reduce.jobs.scheduling.stored import (
     PARTS_BYTES_MAX,
     FinalWin,
@@ -22,15 +35,8 @@ from map_reduce.jobs.scheduling.stored import (
     labels,
     part_bytes,
 )
-from map_reduce.jobs.scheduling.tasks import (
-    Commit,
-    Written,
-)
 from map_reduce.jobs.steps import Steps, StoreBlock, TakeTurn
-from map_reduce.messages import (
-    BlockRef,
-    names,
-)
+from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
 from map_reduce.records.paxos import Birth, Settled
@@ -84,7 +90,7 @@ def in_turn(
 
 
 class Journal:
-    """The records of one job; see the module's docstring. Threads take turns.
+    """Reads and writes the records of one job, for one thread at a time.
 
     Args:
         lease_s: the length of a lease that is written now.
@@ -132,8 +138,7 @@ class Journal:
         return self.state
 
     def expect(self, splits: int, partitions: int) -> None:
-        """Note that the job's tasks start. All shards that it can need will be written soon; see
-        the module's docstring."""
+        """Note that the job's tasks start. All shards that it can need will be created soon."""
         self.expects_work = True
         self._bear_at_s = self._clock.now_s() + BEARING_AFTER_S
         self._unborn = list(reversed([*labels(splits, partitions, partitions)]))

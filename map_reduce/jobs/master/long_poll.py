@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Request
 
 HOLDS_MAX = 1000

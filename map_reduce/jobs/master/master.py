@@ -1,29 +1,19 @@
-"""The master of one job, and the journal in which it writes the job's records.
+"""Runs the master of one job.
 
-**The journal** writes the lease, the ledger and the end. Its writes carry the master's epoch. After
-another master has taken over, the records refuse them, and the old master gets :class:`Fenced`. A
-call that raises Unreachable or Undecided can be repeated as it is: each write replaces the whole
-payload of a record, so writing it twice does no harm.
-
-A record that was never written stays with the members that it was created for, and is lost with a
-majority of them: members only look after records that exist. So if a job's tasks take longer than a
-moment, all its shards are written once at its start, a few at a time, long before they contain
-anything. From then on they move away from lost nodes.
-
-**The master** passes events to the job's scheduler and carries out its decisions. Only the
-scheduler (``jobs/scheduling/scheduler.py``) decides. Its events come from the node's handlers, which
-put them in the job's queue; from the answers to its orders; from the directory of nodes; from the
-journal, when a batch is written; and from the clock.
+The master passes events to the job's scheduler and carries out its decisions. Only the scheduler
+(``scheduling/scheduler.py``) decides. The events come from the node's handlers, from the answers to
+orders, from the directory of nodes, from the journal when a batch is written, and from the clock.
+They wait in the job's queue (``mailbox.py``).
 
     claim the epoch ──▶ the first master? ── no ─▶ read the ledger, ask all nodes what they run
           │                   │ yes                     │
        another node's         ▼                         ▼
           │             NodesKnown ──▶ the queue ◀── TakenOver
           ▼                              │ │
-        Fenced ◀── a write is refused ───┘ └──▶ the end is written: tell all nodes
+        Fenced ◀── a write is refused ───┘ └──▶ the end is written: notify all nodes
 
 The node's masters share a pool of threads. One thread at a time handles a job's events, in order; a
-job without events has no thread. On a node that is alone (``Surroundings.alone``), the thread that
+job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
 brings an event also handles it. So a small job needs no second thread, which would have to wait for
 the interpreter's lock each time, and the user's script can hold that lock for seconds. Slow work is
 written as steps (``jobs/steps.py``), so the simulator of jobs can run this master too.
@@ -37,7 +27,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -46,39 +35,32 @@ from typing import TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
-from map_reduce.jobs.history import past_job
-from map_reduce.jobs.master.context import OrderPost, Surroundings
+from map_reduce.jobs.history.entries import past_job
+from map_reduce.jobs.master.adoption import collect_holdings
+from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.journal import Fenced, Journal
-from map_reduce.jobs.scheduling.ledger import check_cut
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.stored import (
-    JobEnd,
-    parts_from,
-)
-from map_reduce.jobs.scheduling.tasks import (
-    AttemptRefused,
+from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
+from map_reduce.jobs.master.orders import Orders
+from map_reduce.jobs.master.specification import read_specification
+from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptTaken,
     Cancel,
-    Commit,
     Committed,
-    Effect,
     Event,
-    Finish,
     NodesKnown,
-    Start,
-    Stop,
     TakenOver,
     Tick,
-    Written,
 )
-from map_reduce.jobs.steps import AskEach, Crew, FetchBlock, Steps, bits_of
+from map_reduce.jobs.scheduling.partitioning import check_cut
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.stored import JobEnd, parts_from
+from map_reduce.jobs.scheduling.task_report import tasks_of
+from map_reduce.jobs.steps import Crew, Steps
 from map_reduce.messages import (
     CUT_OFF,
-    SPEC_BYTES_MAX,
-    AdoptJob,
     Answer,
     AttemptEnded,
-    AttemptId,
     AttemptReport,
     AttemptsRunning,
     BlockRef,
@@ -90,23 +72,15 @@ from map_reduce.messages import (
     GetJob,
     GetTasks,
     GivenBack,
-    JobAdopted,
     JobLine,
     JobOver,
-    JobSpec,
     JobStatus,
     Message,
-    No,
     NoJob,
-    OutputKey,
     Progress,
-    Queued,
-    StartAttempt,
-    StopAttempt,
     Tally,
 )
-from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth
@@ -116,17 +90,6 @@ from map_reduce.util.lazy import Log
 log = Log(__name__)
 
 T = TypeVar("T")
-
-
-# ------------------------------------------------------------------ the master
-
-
-def job_of(report: AttemptReport | AttemptsRunning) -> str:
-    """The id of the job that a node's report is about."""
-    if isinstance(report, AttemptEnded | GivenBack):
-        return report.attempt.job_id
-    return report.job_id
-
 
 EVENTS_MAX = 100_000
 
@@ -142,8 +105,12 @@ COUNTERS_IN_LINE_MAX = 20
 RETRY_S = 0.25
 """The pause between two tries to become master while the record's members can't be reached."""
 
-ADOPTION_S = 0.5
-"""How long a new master waits for the nodes' answers. Later answers are ignored."""
+
+def job_of(report: AttemptReport | AttemptsRunning) -> str:
+    """The id of the job that a node's report is about."""
+    if isinstance(report, AttemptEnded | GivenBack):
+        return report.attempt.job_id
+    return report.job_id
 
 
 class _Superseded:
@@ -151,6 +118,13 @@ class _Superseded:
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
+
+
+class _Shutdown:
+    """Put in the queue to end the master."""
+
+
+_Mail = Event | _Superseded | _Shutdown
 
 
 class JobMaster:
@@ -176,11 +150,7 @@ class JobMaster:
         self._around = around
         self._seen_epoch = seen_epoch
         self._left = left
-        self._turn = threading.Lock()  # guards the next four
-        self._queue: deque[Event | _Superseded | None] = deque()
-        self._time_has_passed = False
-        self._is_at_work = True  # until it has tried to become the master
-        self._is_over = False
+        self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
         self._over = threading.Event()
         self._worker = 0  # the thread that handles an event
         self._orders: Orders | None = None  # once this node is the master
@@ -200,17 +170,14 @@ class JobMaster:
         self._ending: JobEnd | None = None
         self._last_word: EndJob | None = None
 
-    # ------------------------------------------------------------------ for handlers
-
-    def put(self, event: Event | _Superseded | None) -> bool:
+    def put(self, event: _Mail) -> bool:
         """Queue an event. Returns False if the queue is full."""
-        with self._turn:
-            if len(self._queue) >= EVENTS_MAX:
-                log.error("job %s: %d events wait; one was dropped", self.job_id, EVENTS_MAX)
-                return False
-            self._queue.append(event)
-            begins = self._begins()
-        if begins:
+        try:
+            needs_thread = self._mailbox.put(event)
+        except MailboxFull:
+            log.error("job %s: %d events wait; one was dropped", self.job_id, EVENTS_MAX)
+            return False
+        if needs_thread:
             self._around.run(Crew.EVENTS, self._work())
         return True
 
@@ -224,25 +191,13 @@ class JobMaster:
 
     def _put_here(self, event: Event) -> Steps[None]:
         """Queue an event, and handle it in this thread unless another one is at work."""
-        with self._turn:
-            self._queue.append(event)
-            begins = self._begins()
-        if begins:
+        if self._mailbox.put(event, force=True):
             yield from self._work()
 
     def tick(self) -> Steps[None]:
         """Handle a tick before all waiting events."""
-        with self._turn:
-            self._time_has_passed = True
-            begins = self._begins()
-        if begins:
+        if self._mailbox.put_tick():
             yield from self._work()
-
-    def _begins(self) -> bool:
-        """Whether to start a thread, which is then counted as started. Call with the lock held."""
-        begins = not (self._is_at_work or self._is_over)
-        self._is_at_work = self._is_at_work or begins
-        return begins
 
     @property
     def epoch_in_force(self) -> int:
@@ -295,7 +250,7 @@ class JobMaster:
         with self._lock:
             if self._scheduler is None:
                 return NoJob(self.job_id)
-            return self._scheduler.tasks(self._around.clock.now_s())
+            return tasks_of(self._scheduler, self._around.clock.now_s())
 
     def line(self, counters: bool = True) -> JobLine:
         with self._lock:
@@ -336,12 +291,12 @@ class JobMaster:
     def drop(self) -> None:
         """End the master soon, because the job is no longer wanted."""
         self._closing.set()
-        self.put(None)
+        self.put(_Shutdown())
 
     def close(self) -> None:
         """End the master. If the job has not ended, another node can take it over at once."""
         self._closing.set()
-        self.put(None)
+        self.put(_Shutdown())
         if self._worker != threading.get_ident() and not self._over.wait(END_S_MAX):
             log.error("job %s: its master did not end within %g s", self.job_id, END_S_MAX)
         if self.ended_s is None and self._journal is not None and self._scheduler is not None:
@@ -349,8 +304,6 @@ class JobMaster:
                 self._around.driver.finish(self._journal.resign())
             except ClusterError as error:
                 log.info("job %s could not be handed over: %s", self.job_id, error)
-
-    # ------------------------------------------------------------------ becoming master
 
     def begin(self) -> None:
         """Try to become the master. Called once."""
@@ -365,10 +318,10 @@ class JobMaster:
         try:
             goes_on = self._orders is not None or (yield from self._become_master())
             together = 0
-            while goes_on and self._has_work():
+            while goes_on and (event := self._next_event()) is not None:
                 together += 1
                 is_last = together == EVENTS_TOGETHER_MAX
-                goes_on = self._take_next(is_last)
+                goes_on = self._dispatch(event, is_last)
                 if goes_on and is_last:
                     self._worker = 0
                     self._around.driver.start(Crew.EVENTS, self._work())
@@ -389,23 +342,20 @@ class JobMaster:
         except Exception as error:  # a defect in this library, which the next master would hit too
             log.exception("job %s: unexpected error in its master", self.job_id)
             yield from self._fail(f"its master failed: {type(error).__name__}: {error}")
-        with self._turn:
-            self._is_over = True
-            self._queue.clear()
+        self._mailbox.close()
         self._stay.close()
         if self.ended_s is None:
             self._left(self, lease)
         self._over.set()
         self._worker = 0
 
-    def _has_work(self) -> bool:
-        """Return whether there is work. If not, the next event starts another thread."""
-        with self._turn:
-            if not self._is_over and (self._queue or self._time_has_passed):
-                return True
-            self._is_at_work = False
-            self._worker = 0
-            return False
+    def _next_event(self) -> _Mail | None:
+        """Take the next event. After None, another thread can be at work at once."""
+        self._worker = 0
+        event = self._mailbox.take()
+        if event is not None:
+            self._worker = threading.get_ident()
+        return event
 
     def _become_master(self) -> Steps[bool]:
         """Claim the job. Returns whether this is the master now and the job goes on."""
@@ -440,7 +390,7 @@ class JobMaster:
             )
             if written is None:
                 return False
-            first = yield from self._taken_over(journal, written)
+            first = yield from collect_holdings(around, journal, written)
         scheduler = around.scheduler(
             spec,
             epoch=journal.epoch,
@@ -541,58 +491,22 @@ class JobMaster:
         with self._lock:
             self._is_waiting, self._waiting_for = True, silent
 
-    def _taken_over(self, journal: Journal, written: Written) -> Steps[TakenOver]:
-        """Ask all nodes at once what they have of the job."""
-        around, nodes = self._around, self._around.nodes()
-        outputs: dict[Member, list[OutputKey]] = {}
-        for win in written.maps:
-            key = OutputKey(win.task, win.number, win.epoch, win.first)
-            outputs.setdefault(win.node, []).append(key)
-        listed = {node.member for node in nodes}
-        # Outputs that are no longer needed, or that were on a lost node, can have been made again
-        # without any node knowing of it.
-        useful = [win for win in written.maps if win.node in listed]
-        maps = bits_of(win.task for win in useful if not win.first)
-        parts = tuple((win.task, win.first) for win in useful if win.first)
-        finals = bits_of(won.task for won in written.finals)
-        master = around.me.member.address
-        messages = {
-            node.member: AdoptJob(
-                self.job_id,
-                journal.epoch,
-                master,
-                maps,
-                finals,
-                tuple(outputs.get(node.member, ())),
-                parts,
-            )
-            for node in nodes
-        }
-        replies: dict[Member, Message] = yield AskEach(messages, ADOPTION_S)
-        holdings = {one: reply for one, reply in replies.items() if isinstance(reply, JobAdopted)}
-        return TakenOver(nodes, written, holdings)
-
-    # ------------------------------------------------------------------ events
-
-    def _take_next(self, is_last: bool) -> bool:
-        """Handle the next event. Returns whether the job goes on.
+    def _dispatch(self, event: _Mail, is_last: bool) -> bool:
+        """Handle an event from the mailbox. Returns whether the job goes on.
 
         Args:
             is_last: whether this is the last event before the orders are sent.
         """
         assert self._orders is not None
-        with self._turn:
-            is_tick, self._time_has_passed = self._time_has_passed, False
-            event = None if is_tick else self._queue.popleft()
-        if is_tick:
-            event = Cancel(self._cancel) if self._cancel else Tick()
+        if isinstance(event, Tick):
+            event = Cancel(self._cancel) if self._cancel else event
             self._see_to_the_journal()
-        if event is None:
+        if isinstance(event, _Shutdown):
             return False
         if isinstance(event, _Superseded):
             raise Fenced(self.job_id, event.lease)
         self._handle(event)
-        if self.ended_s is not None or is_last or not self._queue:
+        if self.ended_s is not None or is_last or not self._mailbox:
             self._orders.flush()
         return self.ended_s is None
 
@@ -625,8 +539,6 @@ class JobMaster:
             self._see_to_the_journal()
         else:
             self._end()
-
-    # ------------------------------------------------------------------ the journal
 
     def _see_to_the_journal(self) -> None:
         """Renew the lease if that is due; otherwise write the waiting batch.
@@ -689,109 +601,3 @@ def _told(said: Event | Effect) -> str:
         running = [str(id_) for holding in said.holdings.values() for id_ in holding.attempts]
         about += [f"{counted[0]} maps and {counted[1]} finals done", *running]
     return " ".join([type(said).__name__, *(str(one) for one in about if one != "")])
-
-
-# ----------------------------------------------------------------------
-# Orders from a job's master to nodes, and their answers to its scheduler.
-
-
-class Orders:
-    """Sends the orders of one job's master.
-
-    Args:
-        post: the node's post, which sends the orders of all its masters to one node together.
-        me: the address to which nodes report attempts.
-        timeout_s: the attempts' time limit if the job sets none.
-        heard: called with each answer, as an event.
-    """
-
-    def __init__(
-        self,
-        post: OrderPost,
-        me: Address,
-        spec: JobSpec,
-        epoch: int,
-        timeout_s: float,
-        heard: Callable[[Event], object],
-    ) -> None:
-        self._post = post
-        self._me = me
-        self._spec = spec
-        self._epoch = epoch
-        self._timeout_s = spec.rules.timeout_s or timeout_s
-        self._heard = heard
-
-    def start(self, effect: Start) -> None:
-        """Send an order to start an attempt with the next :meth:`flush`."""
-        spec = self._spec
-        order = StartAttempt(
-            attempt=effect.attempt,
-            epoch=self._epoch,
-            master=self._me,
-            functions=spec.functions,
-            work=effect.work,
-            timeout_s=self._timeout_s,
-            careful=effect.careful,
-            skipping=effect.skipping,
-            memory_mb_max=spec.rules.memory_mb_max,
-            priority=spec.rules.priority,
-            profile=spec.rules.profile,
-        )
-        answered = partial(self._answered, effect.attempt, effect.node)
-        self._post.put(effect.node.address, effect.attempt, order, answered)
-
-    def stop(self, effect: Stop) -> None:
-        """Send an order to stop an attempt with the next :meth:`flush`. If the order to start it
-        was not sent yet, drop both."""
-        node, attempt = effect.node.address, effect.attempt
-        if not self._post.withdraw(node, attempt):
-            order = StopAttempt(attempt, self._epoch)
-            self._post.put(node, order, order, partial(_stopped, effect))
-
-    def flush(self) -> None:
-        self._post.flush()
-
-    def _answered(self, attempt: AttemptId, node: Member, answer: Answer | ClusterError) -> None:
-        """Turn a node's answer to an order, or its silence, into an event."""
-        if isinstance(answer, Done | Queued):
-            self._heard(AttemptTaken(attempt, node, isinstance(answer, Queued)))
-        elif isinstance(answer, Busy):
-            self._heard(AttemptRefused(attempt, node, busy=True))
-        else:
-            reason = str(answer)
-            if isinstance(answer, No):
-                reason = f"{node.address} refused it: {answer.reason}"
-            log.info("%s did not take %s: %s", node, attempt, reason)
-            self._heard(AttemptRefused(attempt, node, busy=False, reason=reason))
-
-
-def _stopped(effect: Stop, answer: Answer | ClusterError) -> None:
-    if not isinstance(answer, Done):  # costs a slot some time; signs of life name it again
-        log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)
-
-
-# ----------------------------------------------------------------------
-# Reading a job's specification, which a client has written, into a node's memory.
-
-
-def read_specification(ref: BlockRef) -> Steps[JobSpec]:
-    """Fetch and decode a job's specification.
-
-    Raises:
-        ProtocolError: it is longer than ``SPEC_BYTES_MAX``, or cannot be decoded.
-        MapReduceError: it can't be fetched.
-    """
-    if ref.size_bytes > SPEC_BYTES_MAX:
-        raise ProtocolError(
-            f"a job's specification has {ref.size_bytes} bytes, more than the {SPEC_BYTES_MAX} "
-            "that a node reads into its memory"
-        )
-    return specification_in((yield FetchBlock(ref)))
-
-
-def specification_in(data: bytes) -> JobSpec:
-    """Raises ProtocolError if ``data`` is no specification."""
-    try:
-        return msgpack_decoder(JobSpec).decode(data)
-    except NOT_DECODABLE as error:
-        raise ProtocolError(f"a job's specification cannot be read: {error}") from error

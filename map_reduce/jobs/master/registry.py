@@ -1,37 +1,7 @@
-"""Runs the masters of this node's jobs, watches other masters, and takes over from silent ones.
+"""Keeps the masters of the jobs that this node runs.
 
 An ended job is kept with its result until the client releases it or ``result_ttl_s`` have passed.
-
-The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
-once in a round for all its jobs. Records are read in other threads, since that can take long
-(``jobs/steps.py``). Handlers answer from the watcher's memory. If a job has ended and its
-master is gone, its record is read when a client asks.
-
-When the time to live of an ended job is over, the first watcher whose turn it is deletes the job
-everywhere. Its master cannot do this if it has died.
-
-**When a node takes over** (:class:`JobWatch`)::
-
-    the master answers ─▶ do nothing
-    it is silent, or says that it is not the master
-        └─▶ read the job's record
-              it has changed since it was last read ─▶ a master is at work: start again
-              it has not, for as long as the lease  ─▶ take over
-
-- The master renews its lease by writing the record, so a watcher that cannot reach the master still
-  sees in the record that it is at work. So two nodes that can't reach each other don't keep taking
-  a job from one another.
-- A master answers only while it can write to the record. If it has lost the record's members, it
-  must not stop watchers that can still reach them.
-- The length of a lease affects only speed, not correctness. A watcher counts the seconds by its own
-  clock, from its own first look; the compare-and-set of the epoch decides which node takes over.
-- Watchers are *staggered* by their rank among the nodes that could take over, as this watcher sees
-  them. So usually one tries and the others see its success. If two try at once, one of them only
-  wastes a write.
-- A watcher does not wait for a master that has resigned, that was restarted and does not know the
-  job, or whose address refuses connections.
-- The record contains the length of the lease: a master of many jobs renews each lease less often. A
-  watcher that runs late itself waits longer, since it may be the slow one.
+Requests about a job whose master is not here go to the watcher (``watcher.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +12,7 @@ from collections.abc import Iterable
 from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.watcher import Specifications, Watcher
-from map_reduce.jobs.scheduling.tasks import Cancel, NodesKnown, NodeSlots
+from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
 from map_reduce.jobs.steps import Crew, Steps
 from map_reduce.messages import (
     OVER,
@@ -98,8 +68,6 @@ class Masters:
             is_mine=lambda job_id: self._job(job_id) is not None,
             take_over=self._begin,
         )
-
-    # ------------------------------------------------------------------ requests
 
     def submit(self, job_id: str, spec: BlockRef) -> Message:
         if self._closed:
@@ -198,8 +166,6 @@ class Masters:
     def _job(self, job_id: str) -> JobMaster | None:
         with self._lock:
             return self._jobs.get(job_id)
-
-    # ------------------------------------------------------------------ the node's own events
 
     def nodes_changed(self, nodes: tuple[NodeSlots, ...]) -> None:
         with self._lock:

@@ -1,4 +1,13 @@
-"""Watches the masters of other nodes' jobs, and takes over from a silent one."""
+"""Watches the masters of other nodes' jobs, and takes over from a silent one.
+
+The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
+once in a round for all its jobs. Records are read in other threads, since that can take long
+(``jobs/steps.py``). Handlers answer from the watcher's memory. If a job has ended and its
+master is gone, its record is read when a client asks.
+
+When the time to live of an ended job is over, the first watcher in the order of the ring deletes
+the job everywhere. Its master cannot do this if it has died.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +15,17 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from enum import Enum
 from typing import Protocol
 
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
-from map_reduce.jobs.history import past_of_record
+from map_reduce.jobs.history.entries import past_of_record
 from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.jobs.master.journal import WITHIN_S
-from map_reduce.jobs.master.master import job_of, read_specification
+from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
 from map_reduce.jobs.steps import AskNode, Crew, FetchBlock, Steps, tell
 from map_reduce.messages import (
@@ -41,7 +51,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease, remarked
 from map_reduce.records.paxos import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
@@ -50,98 +59,29 @@ from map_reduce.util.lazy import Log
 log = Log(__name__)
 
 
-class WatchStep(Enum):
-    """What a watcher does about a job now."""
-
-    REST = "rest"
-    READ = "read"  # read the job's record
-    TAKE = "take"  # take the job over, from the last epoch seen
-
-
-class JobWatch:
-    """One watcher's knowledge of one job.
-
-    Args:
-        lease_s: how long to wait for a silent master, unless the record says longer.
-        now_s: this watcher's own clock, monotonic.
-    """
-
-    def __init__(self, lease_s: float, now_s: float) -> None:
-        self.lease = Lease()
-        self._lease_s = lease_s
-        self._version = 0  # of the record when it was last read
-        self._changed_s = now_s  # when the record last changed, or the master last answered
-        self._read_s = now_s
-        self._silent = False
-        self._denied = False
-
-    @property
-    def is_at_peace(self) -> bool:
-        """Whether the job has a master and it is not silent."""
-        return self.lease.master is not None and not self._silent
-
-    def heard(self, epoch: int, now_s: float) -> None:
-        """Note an answer of the known master, with its epoch."""
-        if epoch >= self.lease.epoch:
-            self._changed_s = now_s
-            self._silent = self._denied = False
-
-    def unheard(self, denied: bool) -> None:
-        """Note that the master is silent. ``denied``: it has ended, or is no longer the master."""
-        self._silent = True
-        self._denied = self._denied or denied
-
-    def read(self, lease: Lease, version: int, now_s: float) -> None:
-        """Note what the record contains."""
-        self._read_s = now_s
-        if version <= max(0, self._version):
-            return  # nothing new; a record that was never written has version 0
-        if (lease.epoch, lease.master) != (self.lease.epoch, self.lease.master):
-            self._silent = self._denied = False  # another master: ask it first
-        self._version, self.lease, self._changed_s = version, lease, now_s
-
-    def lost(self, lease: Lease, now_s: float) -> None:
-        """Note that this node tried to be master, or was it, and the record names another one."""
-        if lease.epoch >= self.lease.epoch:
-            self.lease, self._changed_s = lease, now_s
-            self._silent = self._denied = False
-
-    def step(self, now_s: float, rank: int, late_s: float = 0.0) -> WatchStep:
-        """What to do now.
-
-        Args:
-            rank: how many nodes should try before this one.
-            late_s: extra time for the master, since this watcher runs late itself.
-        """
-        if self.is_at_peace:
-            return WatchStep.REST
-        due_s = self._changed_s + rank * TAKEOVER_STAGGER_S
-        if self.lease.epoch == 0 or (self.lease.master is not None and not self._denied):
-            told_s = min(self.lease.lease_s, LEASE_TIMES_MAX * self._lease_s)
-            due_s += max(self._lease_s, told_s) + late_s
-        if now_s < due_s:
-            seldom = now_s - self._read_s < self._lease_s / 3
-            return WatchStep.REST if seldom or not self._silent else WatchStep.READ
-        return WatchStep.TAKE if self._read_s >= due_s else WatchStep.READ
-
-
-# ------------------------------------------------------------------ the watcher
-
-
 VIEWS_MAX = 64
 """How many ended jobs' records to remember: those that were asked for last."""
 
+
 LINES_MAX = 1000
+
+
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 1.0
+
 
 JOBS_PER_S_MAX = 1000
 """Jobs that each watcher checks a second, up to 1,000. Masters of many have longer leases too."""
 
+
 TTL_STAGGER_S = 5.0
+
+
 JOBS_PER_QUESTION_MAX = 1000
+
 
 AGE_S_MIN = 60.0
 """A job that ended longer ago did so before this node started or heard of it."""
+
 
 TakeOver = Callable[[str, BlockRef, int], None]
 """Become the master of a job, after the master of the given epoch."""
@@ -178,7 +118,7 @@ _Deed = Callable[[str, _Watched, Birth], Steps[None]]
 
 
 class Watcher:
-    """Watches jobs; see the module's docstring. Safe to use from many threads.
+    """Watches the jobs whose specification this node has. Safe to use from many threads.
 
     Args:
         result_ttl_s: how long an ended job is kept.
@@ -205,8 +145,6 @@ class Watcher:
         for ref in store.refs():
             self.changed(ref.name)
 
-    # ------------------------------------------------------------------ taking in news
-
     def changed(self, name: str) -> None:
         """Note that a block was stored or deleted. The store calls this with its own lock held."""
         if names.is_specification(name):
@@ -229,8 +167,6 @@ class Watcher:
             if job is not None and lease is not None:
                 job.note = note
                 job.watch.lost(lease, self._around.clock.now_s())
-
-    # ------------------------------------------------------------------ answering questions
 
     def status(self, message: GetJob) -> Message:
         """The status of a job whose master is another node, as far as it is known here."""
@@ -309,8 +245,6 @@ class Watcher:
                 for job_id, job in list(self._jobs.items())[-LINES_MAX:]
                 if not self._is_mine(job_id)
             )
-
-    # ------------------------------------------------------------------ the loop
 
     @property
     def pause_s(self) -> float:
@@ -395,8 +329,6 @@ class Watcher:
                 elif job_id not in self._jobs:
                     watch = JobWatch(self._around.lease_s, self._around.clock.now_s())
                     self._jobs[job_id] = _Watched(ref, watch)
-
-    # ------------------------------------------------------------------ slow work
 
     def _start(self, job_id: str, job: _Watched, call: _Deed) -> None:
         """Start slow work for a job, unless some is under way. Call with the lock held."""

@@ -1,93 +1,46 @@
-"""Keeps the state of a job's tasks, their outputs, and the sizes of the partitions.
+"""Keeps the state of a job's tasks in the master's memory.
 
 The ledger decides nothing: the scheduler decides, and the ledger keeps the counts that make its
-questions cheap. A copy in the ring lets another master continue.
-
-**Partitions and reduce tasks.** The number of partitions is fixed before the first map task starts,
-when the distribution of the keys is unknown. So there are many small partitions. Reduce tasks are
-cut when all map output is measured. Each gets neighbouring partitions, so its share of a map output
-is one range of bytes. The cuts are placed so that the tasks are about equally large, however skewed
-the keys are.
-
-    partitions   |▁|▁|▃|▁|█████|▁|▁|▂|▂|▁|▁|▁|       bytes measured
-    reduce tasks |   0   |  1  |   2   |   3   |      contiguous, evened out
-
-A single large partition cannot be cut: it gets its own task, and the others share the remaining
-tasks.
-
-**Committing** (:class:`Commits`). The first successful attempt of a task counts at once for this
-master. But nothing that other nodes can see may follow from it until the copy contains it: another
-master reads that, and could choose differently. So
-
-- a reduce task is given out only when the copy contains all map outputs that it reads, and the
-  cut that it is part of;
-- the end is announced only when it is in the job's record;
-- map tasks are given out without waiting, since they depend on no committed results.
-
-One batch is written at a time while the next one collects. A batch is *due* when something waits
-for it, after ``GATHER_S``, or when it is large. So a short job writes once or twice in all, and a
-long phase now and then. If a master is lost before it writes a batch, the results are not lost: the
-nodes that made them report them to the next master.
-
-The batch also contains what failed attempts have shown about a task, so that an input record that
-kills its worker does not do so again for each new master. Nothing waits for this part. If it is
-lost, or left out for lack of room, the next master finds it out again.
-
-**Restoring.** Committed tasks stay committed, even if the new master would have chosen other
-attempts. A committed map output is made again if a reduce task still needs it and its node is no
-longer listed, or the node says that it does not have it. Attempts that nodes say they run are in
-flight, even if they have ended meanwhile: their ends are about to be reported. Knowledge from
-failed attempts is restored as far as it was written.
-
-The division of splits into several tasks is not written itself. It follows from the input records
-of committed tasks and running attempts. All input records between those become one task, which can
-be divided again.
+questions cheap. A copy in the ring (``commits.py``) lets another master continue (``recovery.py``).
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice, pairwise
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from operator import add, sub
 
-from map_reduce.errors import ProtocolError
-from map_reduce.jobs.scheduling.stored import (
-    SHARD_BYTES_MAX,
-    WIN_BYTES,
-    maps_per_shard,
+from map_reduce.jobs.scheduling.partitioning import (
+    PARTED_CELLS_MAX,
+    PARTITIONS_PER_SLOT,
+    group_partitions,
+    reduce_tasks_max,
 )
+from map_reduce.jobs.scheduling.states import TaskState, TaskStep
+from map_reduce.jobs.scheduling.stored import SHARD_BYTES_MAX, WIN_BYTES, maps_per_shard
+from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
     FinalTask,
-    JobPhase,
     MapTask,
     ReduceTask,
     StoredOutput,
     Task,
-    TaskState,
-    TaskStep,
     WholeTask,
 )
 from map_reduce.messages import (
-    BAD_RECORDS_KEPT_MAX,
-    COUNT_MAX,
-    COUNTERS_MAX,
-    STACKS_MAX,
     AttemptId,
-    BadRecord,
     Counts,
     JobSpec,
     MapOutput,
     MapWork,
     Outcome,
     OutputPart,
-    Progress,
     ReduceOutput,
     ReduceWork,
     Source,
     Split,
-    Tally,
     WholeWork,
     Work,
     path_of,
@@ -95,99 +48,6 @@ from map_reduce.messages import (
     size_bytes_of,
 )
 from map_reduce.messages.identifiers import Member
-
-PARTITIONS_PER_SLOT = 8
-
-PARTITION_INPUT_BYTES = 16 << 20
-"""At least one partition for this much input."""
-
-PARTITIONS_MAX = 4096
-
-CELLS_MAX = 1 << 24
-"""The limit of splits x partitions. The scheduler keeps 8 bytes for each."""
-
-PARTED_CELLS_MAX = 2 * CELLS_MAX
-"""The same limit if splits with slow input records were divided into several tasks."""
-
-REDUCE_TASKS_PER_SLOT = 2
-
-REDUCE_TASK_BYTES_MIN = 1 << 20
-"""Smaller tasks are not worthwhile."""
-
-LONG_REDUCE_TASKS_PER_SLOT = 4
-"""More tasks, if each is still long: then slots wait less for the last ones."""
-
-LONG_REDUCE_TASK_BYTES, LONG_BYTES_PER_MAP = 8 << 20, 256 << 10
-"""A long task's size in all, and from each map output: each of these costs the master time."""
-
-REDUCE_TASK_BYTES_MAX = 256 << 20
-"""Larger tasks are cut further if the partitions allow it, whatever the number of slots. So tasks
-end long before their time limit, and little is lost with each."""
-
-
-def partitions_for(splits: int, slots: int, input_bytes: int) -> int:
-    """The number of partitions of a job.
-
-    ``input_bytes`` is 0 if unknown.
-    """
-    if not splits:
-        return 1
-    wanted = max(PARTITIONS_PER_SLOT * slots, -(-input_bytes // PARTITION_INPUT_BYTES))
-    return max(1, min(wanted, PARTITIONS_MAX, CELLS_MAX // splits))
-
-
-def check_cut(splits: int, partitions: int) -> None:
-    """Raise ProtocolError if the scheduler would need too much memory for this many partitions."""
-    if not (1 <= partitions <= PARTITIONS_MAX and splits * partitions <= max(CELLS_MAX, splits)):
-        raise ProtocolError(f"no job has {partitions} partitions for each of {splits} splits")
-
-
-def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
-    """The largest useful number of reduce tasks for this many bytes from so many map tasks."""
-    long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
-    long_ones = total_bytes // long_bytes // max(1, slots)
-    per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_ones, LONG_REDUCE_TASKS_PER_SLOT))
-    wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
-    worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
-    if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:
-        return slots  # with a few more, most slots would wait for the last ones
-    return max(1, min(wanted, worthwhile))
-
-
-def group_partitions(sizes: Sequence[int], tasks_max: int) -> tuple[tuple[int, int], ...]:
-    """Cut partitions 0 … len(sizes) - 1 into at most ``tasks_max`` ranges (first, last + 1).
-
-    The ranges follow one another and leave nothing out. Of the ranges with more than one non-empty
-    partition, the largest is as small as possible. There are no ranges if all sizes are 0.
-    """
-    if not any(sizes):
-        return ()
-    low, high = 1, sum(sizes)
-    while low < high:
-        capacity = (low + high) // 2
-        if len(_fill(sizes, capacity)) <= tasks_max:
-            high = capacity
-        else:
-            low = capacity + 1
-    return tuple(_fill(sizes, low))
-
-
-def _fill(sizes: Sequence[int], capacity: int) -> list[tuple[int, int]]:
-    """The fewest ranges that have at most ``capacity`` bytes or one non-empty partition each."""
-    ranges: list[tuple[int, int]] = []
-    first = held = 0
-    for index, size in enumerate(sizes):
-        if held and size and held + size > capacity:
-            ranges.append((first, index))
-            first = index
-            held = 0
-        held += size
-    ranges.append((first, len(sizes)))
-    return ranges
-
-
-# ------------------------------------------------------------------ the ledger
-
 
 SIZE_BYTES = 4
 """The approximate size of one partition's size in a record."""
@@ -462,152 +322,3 @@ def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:
         while task is not None:
             yield task
             task = task.following
-
-
-# ----------------------------------------------------------------------
-# Counters and left-out input records of a job's user code, summed over the attempts that count.
-#
-# A task's tally is added when the task is committed, and subtracted when its output is lost. So
-# each committed task is counted exactly once.
-
-
-PlaceInJob = tuple[int, int]
-"""A task within its phase. For a map task: its split and its first input record there."""
-
-STACKS_HEARD_MAX = 5000
-"""Limits the profile of a job, and so its master's memory."""
-
-
-class JobTally:
-    """Sums of tallies. Attributes are for reading.
-
-    Keeps the left-out input records that arrive first, and shows them in task order. The profile is
-    summed over all attempts that this master has heard of, whether they count or not.
-    """
-
-    def __init__(self) -> None:
-        self._stacks: dict[str, float] = {}
-        self.counters: dict[str, int] = {}
-        self.records_skipped = 0
-        self.keys_skipped = 0
-        self._names: dict[str, str] = {}  # so that each name is in memory only once
-        self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
-        self._kept: dict[tuple[str, PlaceInJob], tuple[BadRecord, ...]] = {}
-        self._room = BAD_RECORDS_KEPT_MAX
-
-    @property
-    def skipped(self) -> int:
-        return self.records_skipped + self.keys_skipped
-
-    def add(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
-        """Add a task's tally. Returns what to subtract if its output is lost.
-
-        The returned tally takes little memory: names are shared, and it has no input records.
-        """
-        counters = []
-        for told, count in tally.counters:
-            name = self._names.setdefault(told, told)
-            self.counters[name] = self.counters.get(name, 0) + count
-            self._tasks_counting[name] = self._tasks_counting.get(name, 0) + 1
-            counters.append((name, count))
-        for stack, seconds in tally.stacks:
-            if stack in self._stacks or len(self._stacks) < STACKS_HEARD_MAX:
-                self._stacks[stack] = self._stacks.get(stack, 0.0) + seconds
-        self.records_skipped += tally.records_skipped
-        self.keys_skipped += tally.keys_skipped
-        if kept := tally.skipped[: self._room]:
-            self._kept[phase, task] = kept
-            self._room -= len(kept)
-        return Tally(tuple(counters), tally.records_skipped, tally.keys_skipped)
-
-    def whole(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
-        """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
-        kept = self._kept.get((phase, task), ())
-        return Tally(tally.counters, tally.records_skipped, tally.keys_skipped, kept)
-
-    def take_back(self, phase: str, task: PlaceInJob, tally: Tally) -> None:
-        """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
-        for name, count in tally.counters:
-            self.counters[name] -= count
-            self._tasks_counting[name] -= 1
-            if not self._tasks_counting[name]:
-                del self.counters[name], self._tasks_counting[name], self._names[name]
-        self.records_skipped -= tally.records_skipped
-        self.keys_skipped -= tally.keys_skipped
-        self._room += len(self._kept.pop((phase, task), ()))
-
-    def too_much(self) -> str:
-        """Say which counter is too large or one too many, or return ""."""
-        if len(self.counters) > COUNTERS_MAX:
-            some = ", ".join(map(repr, islice(self.counters, 5)))
-            return f"the job has more than {COUNTERS_MAX} counters, among them {some}"
-        for name, count in self.counters.items():
-            if not -COUNT_MAX <= count <= COUNT_MAX:
-                return f"the counter {name!r} is too large: a counter has 62 bits"
-        return ""
-
-    def shown(self) -> Tally:
-        """The sums, as one tally for a message."""
-        kept = chain.from_iterable(self._kept[task] for task in sorted(self._kept))
-        counters = tuple(sorted(self.counters.items()))
-        stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
-        left_out = self.records_skipped, self.keys_skipped, tuple(kept)
-        return Tally(counters, *left_out, tuple(stacks))
-
-
-# ----------------------------------------------------------------------
-# The progress of a job, in numbers that never go down.
-#
-# A task that runs again subtracts what it had counted. Users see the highest value so far: the
-# number stands still until the lost work has been repeated.
-
-
-class ProgressCount:
-    """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight."""
-
-    def __init__(self, input_bytes_total: int, started_s: float) -> None:
-        self.records = 0
-        self.input_bytes = 0
-        self.attempts_failed = 0
-        self._input_bytes_total = input_bytes_total
-        self._started_s = started_s
-        self._ended_s: float | None = None
-        self._shown = Progress(input_bytes_total=input_bytes_total)
-
-    def add(self, counts: Counts) -> None:
-        self.records += counts.records_in
-        self.input_bytes += counts.bytes_in
-
-    def take_back(self, counts: Counts) -> None:
-        self.records -= counts.records_in
-        self.input_bytes -= counts.bytes_in
-
-    def close(self, now_s: float) -> None:
-        """Stop the clock when the job ends."""
-        self._ended_s = now_s
-
-    def show(self, phase: JobPhase, ledger: Ledger, now_s: float) -> Progress:
-        maps, finals = ledger.maps_total, len(ledger.finals) - ledger.replaced
-        mapped, reduced = maps - ledger.maps_missing, finals - ledger.finals_missing
-        if not maps:  # the one task that does both is shown as a map task
-            maps, mapped, finals, reduced = finals, reduced, 0, 0
-        shown, total = self._shown, self._input_bytes_total
-        input_bytes = min(self.input_bytes, total) if total else self.input_bytes
-        if maps > shown.map_tasks_total > 0:  # tasks were divided: progress must not drop
-            input_bytes = max(input_bytes, total * shown.map_tasks_done // shown.map_tasks_total)
-        if 0 < mapped == maps:
-            input_bytes = max(input_bytes, total)
-        elapsed_s = (now_s if self._ended_s is None else self._ended_s) - self._started_s
-        self._shown = Progress(
-            phase=phase.value,
-            map_tasks_done=max(shown.map_tasks_done, mapped),
-            map_tasks_total=maps,
-            reduce_tasks_done=max(shown.reduce_tasks_done, reduced),
-            reduce_tasks_total=finals,
-            records=max(shown.records, self.records),
-            input_bytes_done=max(shown.input_bytes_done, input_bytes),
-            input_bytes_total=total,
-            attempts_failed=self.attempts_failed,
-            elapsed_s=max(shown.elapsed_s, elapsed_s),
-        )
-        return self._shown

@@ -1,4 +1,4 @@
-"""Schedules one job: which node runs which task, which outputs count, and when the job ends.
+"""Schedules the tasks of one job.
 
 Theory of operation
 ===================
@@ -15,8 +15,8 @@ waits, reads no clock, and sees ids, sizes and times but no user data. The job's
 The rules:
 
 1.  **Cut.** A job has one map task for each split. Its reduce tasks are made when all map output is
-    measured (``ledger.py``). If there is only one map task, it also reduces.
-2.  **Give.** A node with a free slot gets a task at once: the least loaded node first, slow ones
+    measured (``partitioning.py``). A job's only map task also reduces.
+2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
     last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
     queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
     order travels. Queued tasks that wait too long move to another node. Jobs do not know each
@@ -25,18 +25,18 @@ The rules:
     since each needs all of them.
 3.  **Divide.** If input records are slow, an attempt gives back those that it has not begun. Its
     task keeps the others, and the rest waits as a new task. Each node is given only as much of it
-    as lets all nodes end at about the same time (:class:`Grain`). Other attempts at the task
+    as lets all nodes end at about the same time (``task_sizer.py``). Other attempts at the task
     would do more than it has now, and are stopped. A task that was committed once is never divided
     again, so the ledger's entries for neighbours never overlap. If keys are slow and slots are
     free, the reduce starts over with more tasks, as long as none of its tasks has ended. If
     nothing may start twice (rule 8), there are some for each slot from the start.
 4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
     in flight (repeated, late or given up) are ignored. Results that count are written to the job's
-    ledger in the ring in batches (:class:`~map_reduce.jobs.scheduling.recovery.Commits`), before other nodes can
+    ledger in the ring in batches (``commits.py``), before other nodes can
     see anything that follows from them: a reduce task that reads the output, or the end.
-5.  **Whose fault.** An attempt that fails for good fails the job. An attempt that fails through its
-    own fault (user code raised, its process died, it ran out of time) is repeated, with care and if
-    possible on another node, until that is hopeless or an input record is found guilty
+5.  **Retry.** An attempt that fails for good fails the job. An attempt that fails through its
+    own fault (user code raised, its process died, it ran out of time) is repeated, with its records
+    traced and if possible on another node, until that is hopeless or a bad input record is found
     (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
     every other node before it fails.
     An attempt that is lost without fault (its node is gone or silent, a map output could not be
@@ -49,13 +49,13 @@ The rules:
 7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
     and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
     ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
-8.  **Back up.** If slots are free and no task waits for them, a task that is much slower than
+8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
     expected is started a second time on another node, if the job and the cluster allow it
     (``backups``). The first success counts, and the other attempt is stopped.
 9.  **Take over.** A scheduler that starts with TakenOver continues another master's work: tasks
     that the ledger lists are committed, and attempts that the nodes run are in flight
-    (``ledger.py``). Recorded failures still count; losses are counted afresh.
-10. **Whose clock.** These times only count while the scheduler itself is awake: a pause of its own
+    (``recovery.py``). Recorded failures still count; losses are counted afresh.
+10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
     process counts for little, so it does not take all other nodes for dead.
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
@@ -65,50 +65,52 @@ output).
 
 from __future__ import annotations
 
-import heapq
 import math
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
-from map_reduce.jobs.scheduling import retries
-from map_reduce.jobs.scheduling.ledger import (
-    PARTITIONS_PER_SLOT,
-    REDUCE_TASKS_PER_SLOT,
-    Ledger,
-    ProgressCount,
-)
-from map_reduce.jobs.scheduling.placement import Flights, Nodes, Pending
-from map_reduce.jobs.scheduling.recovery import Commits, adopt, restore
-from map_reduce.jobs.scheduling.retries import Blame, Losses
-from map_reduce.jobs.scheduling.speculation import Backups, Idle
-from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
-from map_reduce.jobs.scheduling.stored import JobEnd
-from map_reduce.jobs.scheduling.task_report import tasks_of
-from map_reduce.jobs.scheduling.tasks import (
-    JOB_TRANSITIONS,
-    LAST_STEP,
-    Attempt,
+from map_reduce.jobs.scheduling import job_failures
+from map_reduce.jobs.scheduling.commits import Commits
+from map_reduce.jobs.scheduling.effects import Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
     Cancel,
     Committed,
-    Effect,
     Event,
-    FinalTask,
-    Finish,
+    NodesKnown,
+    TakenOver,
+    Tick,
+)
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.losses import Losses
+from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.recovery import adopt, restore
+from map_reduce.jobs.scheduling.retries import Blame
+from map_reduce.jobs.scheduling.running import Flights
+from map_reduce.jobs.scheduling.speculation import Backups, Idle
+from map_reduce.jobs.scheduling.stall_timeout import Patience
+from map_reduce.jobs.scheduling.states import (
+    JOB_TRANSITIONS,
+    LAST_STEP,
     JobPhase,
     JobStep,
+    TaskStep,
+    after,
+)
+from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.task_queue import Pending, given
+from map_reduce.jobs.scheduling.task_sizer import Grain
+from map_reduce.jobs.scheduling.tasks import (
+    Attempt,
+    FinalTask,
     MapTask,
-    NodesKnown,
     NodeState,
     ReduceTask,
-    Start,
-    Stop,
-    TakenOver,
     Task,
-    TaskStep,
-    Tick,
-    after,
     still_pending,
 )
 from map_reduce.jobs.scheduling.timeline import TimelineKeeper
@@ -121,7 +123,6 @@ from map_reduce.messages import (
     Figures,
     GivenBack,
     JobSpec,
-    JobTasks,
     MapOutput,
     OutputPart,
     Progress,
@@ -130,7 +131,6 @@ from map_reduce.messages import (
     RoomAgain,
     Running,
     Source,
-    path_of,
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
@@ -242,7 +242,7 @@ class JobScheduler:
             case Tick():
                 self._tick()
             case Cancel():
-                self._fail(retries.cancelled(event.reason), JobPhase.CANCELLED)
+                self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
         if self.ending is None:
             # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
             # a thousand signs of life a second would cause a thousand of these looks.
@@ -280,11 +280,9 @@ class JobScheduler:
         done = (account.records, account.input_bytes, tasks)
         self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
 
-    def tasks(self, now_s: float) -> JobTasks:
-        """Describe the tasks for users. Takes time in proportion to those in flight."""
-        return tasks_of(self, self._now_s + max(0.0, now_s - self._real_s))
-
-    # -------------------------------------------------------------- progress of the job
+    def awake_time_s(self, now_s: float) -> float:
+        """Convert a time to the scheduler's own clock, which leaves out its pauses: rule 10."""
+        return self._now_s + max(0.0, now_s - self._real_s)
 
     def _advance(self, backs_up: bool) -> None:
         ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
@@ -364,8 +362,6 @@ class JobScheduler:
     def _job_step(self, step: JobStep) -> None:
         self.phase = after(JOB_TRANSITIONS, self.phase, step)
 
-    # -------------------------------------------------------------- giving tasks to nodes
-
     def _give(self) -> None:
         maps = self.ledger.maps_total
         for task, node in given(self._queue, self.nodes, maps, self.sources_per_event_max):
@@ -408,8 +404,6 @@ class JobScheduler:
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
         skipping = self.blame.skipping(task, node)
         self._effects.append(Start(node.member, id_, work, careful, skipping))
-
-    # -------------------------------------------------------------- slow input records
 
     def _patience_s(self, task: Task) -> float:
         """How slow input records can be before an attempt gives some back: rule 3."""
@@ -465,8 +459,6 @@ class JobScheduler:
         self.map_queue.add(left)
         return True
 
-    # -------------------------------------------------------------- slow keys
-
     def _reduce_apart(self, task: Task) -> None:
         """Start the reduce over with more tasks, if there are slots for them: rule 3."""
         if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
@@ -484,8 +476,6 @@ class JobScheduler:
         else:
             self._queue_up()
             self.commits.cut()
-
-    # -------------------------------------------------------------- answers about attempts
 
     def _taken(self, event: AttemptTaken) -> None:
         attempt = self._flights.find(event.attempt, event.node)
@@ -563,7 +553,7 @@ class JobScheduler:
             if (failure := self.blame.excess()) is not None:
                 self._fail(failure)
         else:
-            failure = retries.wrong_output(attempt.id, event.node, outcome)
+            failure = job_failures.wrong_output(attempt.id, event.node, outcome)
             self._attempt_failed(attempt, Failed(failure, retry=True))
 
     def _attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
@@ -576,8 +566,6 @@ class JobScheduler:
         else:
             self.commits.failed(task, self._now_s)
             self._back_to_pending(task)
-
-    # -------------------------------------------------------------- losses
 
     def _nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
@@ -629,8 +617,6 @@ class JobScheduler:
         if (failure := self._losses.count(task, why)) is not None:
             self._fail(failure)
 
-    # -------------------------------------------------------------- helpers
-
     def _served(self, node: NodeState) -> None:
         """Note that a node accepted or ended an attempt, or would accept one, so it works."""
         node.heard_s = self._now_s
@@ -655,170 +641,3 @@ class JobScheduler:
         """Stop an attempt that is not needed, unless its output counts."""
         if attempt_id.job_id == self.spec.job_id and not self.ledger.is_winner(attempt_id):
             self._effects.append(Stop(member, attempt_id))
-
-
-# ----------------------------------------------------------------------
-# Choosing a node for each waiting task: rule 2 of the scheduler.
-
-
-def given(
-    queue: Pending, nodes: Nodes, sources_each: int, sources_max: int
-) -> Iterator[tuple[Task, NodeState]]:
-    """Take tasks from the queue, and yield each with its node. The caller starts each at once.
-
-    Args:
-        sources_each: how many map outputs a reduce task names.
-        sources_max: stop after tasks that name this many map outputs.
-    """
-    if not queue:
-        return  # looking at all nodes with room at each event would be slow
-    slots = nodes.slots_total
-    found = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
-    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(found)]
-    heapq.heapify(rooms)
-    sources = 0
-    while rooms and queue and sources < sources_max:
-        slow, _, order, node = heapq.heappop(rooms)
-        if node.queued >= 0 and (slow or len(queue) <= slots):
-            continue  # no task waits behind a slow node, or if tasks are few
-        task = queue.take(node, nodes)
-        if task is None:
-            continue
-        yield task, node
-        if isinstance(task, ReduceTask):
-            sources += sources_each
-        if node.queued < nodes.queued_max(node):
-            heapq.heappush(rooms, (slow, node.load, order, node))
-
-
-# ----------------------------------------------------------------------
-# How long a job can wait without progress before it fails: rule 7 of the scheduler.
-
-
-class Patience:
-    """Notes when a node last worked for the job, and when its input could last be read.
-
-    Args:
-        no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
-    """
-
-    def __init__(self, spec: JobSpec, no_node_s_max: float, now_s: float) -> None:
-        self._spec = spec
-        self._no_node_s_max = no_node_s_max
-        self._served_s = now_s
-        self._readable_s = now_s
-        self._last_refusal: tuple[Member, str] | None = None
-
-    def served(self, now_s: float) -> None:
-        """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
-        came."""
-        self._served_s = now_s
-
-    def refused(self, node: Member, reason: str) -> None:
-        self._last_refusal = node, reason
-
-    def ends_with(
-        self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool
-    ) -> Failure | None:
-        """The failure of a job that has waited too long for its input or for nodes, else None."""
-        bound_s, slots = self._no_node_s_max, nodes.slots_total
-        unreadable = None if nodes.readers_alive else queue.for_readers()
-        failure: Failure | None = None
-        if unreadable is None:
-            self._readable_s = now_s
-        elif slots and now_s - self._readable_s > bound_s:
-            path = path_of(self._spec.splits[unreadable.index])
-            failure = retries.no_reader(bound_s, path, self._spec.readers)
-        if (slots and unreadable is not None) or at_work:
-            self._served_s = now_s
-        elif now_s - self._served_s > bound_s:
-            if slots:
-                return retries.all_refuse(bound_s, self._last_refusal)
-            return retries.no_node(bound_s)
-        return failure
-
-
-# ----------------------------------------------------------------------
-# Share heavy input records: an attempt gives back those that it has not begun.
-#
-# The input is cut into tasks by its length, before the time for an input record is known. Usually
-# that is microseconds, and a task has many. But an input record can be a simulation, a download or
-# the name of a large file. A dozen of them in one task would wait for one another while other
-# workers are idle. So a slow attempt *gives back* the records that it has not begun::
-#
-#     records           0 1 2 3 4 5 6 7 8 9 10 11
-#     one task         |0 1 2 3 4 5 6 7 8 9 10 11|    begins on one worker
-#     after 20 ms      |0|1 2 3 4 5 6 7 8 9 10 11|    keeps its current record; the rest waits
-#     given to others  |0|1|2|3|4 5 6 7 8 9 10 11|    is cut when workers ask for it
-#
-# - **Whether** to give back is decided by the worker process, which sees its own speed
-#   (``is_heavy`` in ``execution/batches.py``).
-# - **How many** records go together from then on is decided by the job's master (:class:`Grain`):
-#   enough to be worth a task, and only a small part of the rest for each slot. So tasks become
-#   smaller towards the end, and all workers finish at about the same time (Polychronopoulos and
-#   Kuck, *Guided self-scheduling*, 1987), with few tasks even if there are many records.
-#
-# Such a task can be cut again: its attempts have more patience, based on the time of earlier
-# records, and give back the rest if that runs out.
-
-
-TASK_S_MIN = 0.03
-"""Tasks should take at least this long: an order and a report take a thirtieth of it."""
-
-TASK_S_MIN_PER_SLOT = 0.0005
-"""The same for each slot of the cluster, because one master handles all tasks."""
-
-READS_SHARE_MAX = 0.1
-"""Reading the split up to a task's first record should take at most this part of its time."""
-
-PARTS = 64
-"""The next task takes one part in ``PARTS`` of the remaining records, or one in ``PARTS_PER_SLOT``
-for each slot if that makes more parts."""
-
-PARTS_PER_SLOT = 4
-
-PATIENCE = 4.0
-"""An attempt waits for records that take up to this many times the expected time."""
-
-WEIGHT = 0.25
-"""Weight of the latest task in the expected time of an input record."""
-
-
-class Grain:
-    """Decides how many input records make a task, for one job. Starts when one was heavy."""
-
-    def __init__(self) -> None:
-        self.record_s = 0.0  # recent time for one record; 0.0 if no attempt has reported heavy ones
-        self._read_s = 0.0
-
-    @property
-    def is_heavy(self) -> bool:
-        """Whether the job's input records are heavy, as far as known."""
-        return self.record_s > HEAVY_S
-
-    def given_back(self, record_s: float, read_s: float) -> None:
-        """An attempt has found its input records heavy."""
-        self.record_s = max(self.record_s, record_s)
-        self._read_s = read_s
-
-    def mapped(self, records: int, seconds: float) -> None:
-        """A task has ended: update the time for a record."""
-        if self.record_s and records:
-            self.record_s += WEIGHT * (seconds / records - self.record_s)
-
-    def records(self, length: int, waiting: int, slots: int) -> int:
-        """How many of the ``length`` records of a task to give out together.
-
-        Args:
-            waiting: tasks that have not begun, including this one; all count as equally long.
-        """
-        if not self.is_heavy:
-            return length
-        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / READS_SHARE_MAX)
-        part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
-        return min(length, max(1, int(task_s / self.record_s), part))
-
-    @property
-    def patience_s(self) -> float:
-        """How long an input record of the next task can take."""
-        return max(HEAVY_S, PATIENCE * self.record_s)

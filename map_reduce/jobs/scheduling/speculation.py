@@ -1,4 +1,25 @@
-"""Decides when a slow attempt gets a backup on another node."""
+"""Decides when a slow attempt gets a backup on another node.
+
+A task on a slow node delays the whole job once all others are done. So nodes with free
+slots that no task waits for get *backup attempts* at tasks that lag (Dean and Ghemawat 2004,
+section 3.6). As in LATE (Zaharia et al. 2008), an attempt is judged by the time that it still
+needs, not by its progress::
+
+    expected    the time for a task of this size, from the last committed tasks: their
+                median time, or median time per byte times the size, whichever is longer
+    left        elapsed * (1 - progress) / progress, progress being the share of bytes that is
+                done; if it has not grown for a while, half of the elapsed time
+
+An attempt lags if ``left`` is well over ``expected``: then a new attempt will probably end first.
+If no task is committed yet, as in a job with a single task, an attempt lags after half of its time
+limit.
+
+An attempt that still waits for a slot of its node is not backed up but moved. If other jobs have
+these slots, the node says so. Then the attempt goes on to the next node that may be idle, first a
+few times at once, later less and less often. A backup runs on another node than the first attempt,
+and never on a node that has been slow itself. A task has at most two attempts at a time, and
+backups use at most a quarter of the slots.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +30,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
-from map_reduce.messages import (
-    AttemptId,
-)
+from map_reduce.messages import AttemptId
 
 BACKUP_AFTER_S_MIN = 1.0
 """Shorter attempts get no backup: it would not be worth it."""

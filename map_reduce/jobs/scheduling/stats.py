@@ -1,4 +1,4 @@
-"""Computes the statistics of a job from its ledger."""
+"""Computes the statistics of a job from its ledger, at its end or when a client asks."""
 
 from __future__ import annotations
 
@@ -7,23 +7,8 @@ from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.tasks import (
-    FinalTask,
-    ReduceTask,
-    Task,
-)
-from map_reduce.messages import (
-    Counts,
-    Figures,
-    JobSpec,
-    Spread,
-    block_of,
-    names,
-    size_bytes_of,
-)
-
-# ----------------------------------------------------------------------
-# The cost of a job, from its ledger, at its end or when a client asks.
+from map_reduce.jobs.scheduling.tasks import FinalTask, ReduceTask, Task
+from map_reduce.messages import Counts, Figures, JobSpec, Spread, block_of, names, size_bytes_of
 
 
 class InputFigures(NamedTuple):

@@ -1,4 +1,13 @@
-"""Defines the format in which the state of a job is stored in records."""
+"""Defines the format in which the state of a job is stored in records.
+
+The records' leases (``records/lease.py``) have these payloads. A *win* says which attempt's output
+counts for a task. Wins are written in **shards** of a fixed number of tasks. Shards stay small,
+because each change writes a whole shard. The number follows from the specification alone, so every
+reader of the ledger knows where to look.
+
+Until the job ends, its own record contains only what must not be decided twice: how the partitions
+were cut into reduce tasks. At the end it contains the outcome, and the shards are no longer needed.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +53,10 @@ ENDING_BYTES = 250
 
 PARTS_BYTES_MAX = 96 << 10
 """Larger lists of a result's parts are stored in a block."""
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+STATUS_BYTES_MAX = 1 << 20
 
 
 class MapWin(msgspec.Struct, frozen=True, array_like=True):
@@ -132,7 +145,7 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     """How a job has ended: ``progress.phase`` is done, failed or cancelled.
 
     For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. The
-    fields after the figures are for the job's history (``jobs/scheduling/tasks.py``).
+    fields after the figures are for the job's history (``jobs/history``).
     """
 
     progress: Progress
@@ -179,9 +192,6 @@ def suspect_bytes(suspect: Suspect) -> int:
     return sum(map(len, (suspect.cause, bad.where, bad.record, bad.error))) + 50
 
 
-T = TypeVar("T", bound=msgspec.Struct)
-
-
 def _decoded(payload: bytes, kind: type[T]) -> T:
     try:
         return msgpack_decoder(kind).decode(payload)
@@ -192,9 +202,6 @@ def _decoded(payload: bytes, kind: type[T]) -> T:
 def part_bytes(part: OutputPart) -> int:
     """The size of an output part in a message, with some reserve."""
     return 200 + len(part.inline)
-
-
-STATUS_BYTES_MAX = 1 << 20
 
 
 def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:

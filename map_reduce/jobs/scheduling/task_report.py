@@ -1,42 +1,16 @@
-"""Describes a job's tasks for users: where they run and ran, which are slow, and why.
+"""Describes the tasks of a running job for users, with the reasons why some are slow.
 
 Nothing here changes the state of the job.
-
-The timeline shows which attempts ran where and when, in limited memory. Each slot of a node has a
-lane with its attempts, one after another. When there are too many attempts, neighbours in a lane
-are merged into one span if it is still short. The span keeps the number of its attempts and the
-time that they ran. The limit for "short" doubles each time::
-
-    ▐▌▐▌▐▌▐███████▌▐▌▐▌       6 attempts
-    ▐▒▒▒▒▌▐███████▌▐▒▒▌       3 spans, of 3, 1 and 2 attempts
-
-So only details are lost that would be too small to see, and a job of 100,000 tasks takes no more
-memory than one of 2,000. In the same way, when there are too many marks of the job's progress,
-every second one is deleted, and from then on half as many are made.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.tasks import Attempt, ReduceTask
-from map_reduce.messages import (
-    BARS_MAX,
-    SLOW_TASKS_MAX,
-    JobTasks,
-    SlowTask,
-    path_of,
-)
-
-if TYPE_CHECKING:
-    from map_reduce.jobs.scheduling.scheduler import JobScheduler
-
-
-# ----------------------------------------------------------------------
-# The tasks of a running job.
-
+from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, path_of
 
 QUIET_SHARE = 1 / 3
 """A node's silence is mentioned after this share of the time after which it counts as lost."""
@@ -49,7 +23,8 @@ LARGE = 2.0
 
 
 def tasks_of(scheduler: JobScheduler, now_s: float) -> JobTasks:
-    """Describe the tasks of a job."""
+    """Describe the tasks of a job. Takes time in proportion to the running attempts."""
+    now_s = scheduler.awake_time_s(now_s)
     ledger, timeline = scheduler.ledger, scheduler.timeline
     in_flight = list(scheduler.attempts.values())
     slowest = heapq.nsmallest(SLOW_TASKS_MAX, in_flight, key=lambda one: (one.waits, one.since_s))

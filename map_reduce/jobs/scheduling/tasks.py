@@ -1,173 +1,37 @@
-"""Defines a job's records, its tasks and attempts, and the scheduler's input and output.
+"""Defines the objects that a scheduler keeps for a job's tasks.
 
-The records' leases (``records/paxos.py``) have these payloads. A *win* says which attempt's output
-counts for a task. Wins are written in **shards** of a fixed number of tasks. Shards stay small,
-because each change writes a whole shard. The number follows from the specification alone, so every
-reader of the ledger knows where to look.
-
-Until the job ends, its own record contains only what must not be decided twice: how the partitions
-were cut into reduce tasks. At the end it contains the outcome, and the shards are no longer needed.
-
-**Ended jobs.** The job's record contains all that is remembered before any node learns of the end,
-so every node that reads the record remembers the same. The master sends it with the end of the job,
-which every node hears anyway. A node that was away later asks, in turn, the members at the
-distances 1, 2, 4, 8 … from it, as in Chord. So news reaches all n nodes in about log n rounds.
-
-**Tasks.** Only the scheduler changes tasks and attempts. There can be 100,000 tasks, so fields that
-few of them need (endings, nodes to avoid) take no memory in the others.
-
-Events go into the scheduler, and effects come out: plain values without times. What nodes report
-about attempts is an event as it comes: a message.
+A task has attempts in flight, and each attempt is on a node. Only the scheduler changes them. There
+can be 100,000 tasks, so fields that few of them need (endings, nodes to avoid) take no memory in
+the others.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections.abc import Collection, Iterable, Mapping
-from enum import Enum
 from itertools import accumulate, islice, pairwise
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeVar
+from typing import ClassVar
 
 import msgspec
 
 from map_reduce.jobs.scheduling.evidence import NO_EVIDENCE, Evidence
-from map_reduce.jobs.scheduling.stored import Ending, FinalWin, JobEnd, MapWin, Shard, Trouble
-from map_reduce.messages import (
-    AttemptId,
-    AttemptReport,
-    AttemptsRunning,
-    Counts,
-    JobAdopted,
-    OutputPart,
-    Skipping,
-    Source,
-    Suspect,
-    Tally,
-    Work,
+from map_reduce.jobs.scheduling.states import (
+    FINAL_TASK_TRANSITIONS,
+    MAP_TASK_TRANSITIONS,
+    TaskState,
+    TaskStep,
+    after,
 )
+from map_reduce.jobs.scheduling.stored import Ending
+from map_reduce.messages import AttemptId, Counts, OutputPart, Source, Suspect, Tally
 from map_reduce.messages.identifiers import Member
 
-if TYPE_CHECKING:
-    pass
+SLOW_LAG = 2.0
+"""A node is slow if its tasks take this many times the expected time."""
 
+REST_S_MIN = 0.25
 
-# ----------------------------------------------------------------------
-# The states of a job and of its tasks, and all transitions between them.
-#
-#     job      waiting ──planned──▶ map ──all_mapped──▶ reduce ──all_committed──▶ done
-#                 │                  └────────────────all_committed────────────────▲
-#                 └───────────────────────────────────all_committed────────────────┘
-#              waiting, map, reduce ──failed──▶ failed      ──cancelled──▶ cancelled
-#
-#     task     pending ──started──▶ running ──committed──▶ committed
-#                 ▲                    │                       │
-#                 ├──all_attempts_gone─┘                       │
-#                 └────────────────output_lost (map only)──────┘
-#
-# A job goes from map to done if its only task maps and reduces, or if the maps gave no pairs, and
-# from waiting to done if it has no input. It never goes back: if the output of a map task is lost,
-# the task runs again while the job is in its reduce phase.
-#
-# A running task can be started again: then it has a second attempt besides the first.
-
-
-class JobPhase(Enum):
-    """The phases of a job. The values are those of ``Progress.phase``."""
-
-    WAITING = "waiting"
-    MAP = "map"
-    REDUCE = "reduce"
-    DONE = "done"
-    FAILED = "failed"
-    CANCELLED = "cancelled"
-
-    @property
-    def ended(self) -> bool:
-        return not JOB_TRANSITIONS[self]
-
-
-class JobStep(Enum):
-    PLANNED = "planned"
-    ALL_MAPPED = "all_mapped"
-    ALL_COMMITTED = "all_committed"
-    FAILED = "failed"
-    CANCELLED = "cancelled"
-
-
-class TaskState(Enum):
-    PENDING = "pending"
-    RUNNING = "running"
-    COMMITTED = "committed"
-
-
-class TaskStep(Enum):
-    STARTED = "started"
-    ALL_ATTEMPTS_GONE = "all_attempts_gone"
-    COMMITTED = "committed"
-    OUTPUT_LOST = "output_lost"
-
-
-_ENDINGS = {JobStep.FAILED: JobPhase.FAILED, JobStep.CANCELLED: JobPhase.CANCELLED}
-JOB_TRANSITIONS: Mapping[JobPhase, Mapping[JobStep, JobPhase]] = {
-    JobPhase.WAITING: {
-        JobStep.PLANNED: JobPhase.MAP,
-        JobStep.ALL_COMMITTED: JobPhase.DONE,
-        **_ENDINGS,
-    },
-    JobPhase.MAP: {
-        JobStep.ALL_MAPPED: JobPhase.REDUCE,
-        JobStep.ALL_COMMITTED: JobPhase.DONE,
-        **_ENDINGS,
-    },
-    JobPhase.REDUCE: {JobStep.ALL_COMMITTED: JobPhase.DONE, **_ENDINGS},
-    JobPhase.DONE: {},
-    JobPhase.FAILED: {},
-    JobPhase.CANCELLED: {},
-}
-
-LAST_STEP: Mapping[JobPhase, JobStep] = {
-    JobPhase.DONE: JobStep.ALL_COMMITTED,
-    JobPhase.FAILED: JobStep.FAILED,
-    JobPhase.CANCELLED: JobStep.CANCELLED,
-}
-"""The step that leads to each end."""
-
-FINAL_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
-    TaskState.PENDING: {TaskStep.STARTED: TaskState.RUNNING},
-    TaskState.RUNNING: {
-        TaskStep.STARTED: TaskState.RUNNING,
-        TaskStep.ALL_ATTEMPTS_GONE: TaskState.PENDING,
-        TaskStep.COMMITTED: TaskState.COMMITTED,
-    },
-    TaskState.COMMITTED: {},
-}
-"""For reduce tasks and the only task of a small job: their output is stored permanently."""
-
-MAP_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
-    **FINAL_TASK_TRANSITIONS,
-    TaskState.COMMITTED: {TaskStep.OUTPUT_LOST: TaskState.PENDING},
-}
-"""For map tasks: their output is on one node and can be lost with it."""
-
-State = TypeVar("State", bound=Enum)
-Step = TypeVar("Step", bound=Enum)
-
-
-def after(table: Mapping[State, Mapping[Step, State]], state: State, step: Step) -> State:
-    """The state that ``step`` leads to.
-
-    Raises:
-        AssertionError: the table does not allow the step, so the scheduler has a defect.
-    """
-    try:
-        return table[state][step]
-    except KeyError:
-        raise AssertionError(
-            f"illegal transition: {step.value} of something that is {state.value}"
-        ) from None
-
-
-# ----------------------------------------------------------------------
+REST_S_MAX = 5.0
 
 
 class Attempt(msgspec.Struct, eq=False):
@@ -351,147 +215,6 @@ class StoredOutput:
         if not length:
             return None
         return Source(self.node.address, self.name, self.offsets[first], length)
-
-
-class NodeSlots(msgspec.Struct, frozen=True):
-    """A node that can be given tasks, and how many it runs at once (0: none for now)."""
-
-    member: Member
-    slots: int
-
-
-class NodesKnown(msgspec.Struct, frozen=True):
-    """The whole list of usable nodes. A node that is missing since the last list is lost."""
-
-    nodes: tuple[NodeSlots, ...]
-
-
-class Written(NamedTuple):
-    """The contents of a job's ledger."""
-
-    cuts: tuple[int, ...] | None
-    maps: tuple[MapWin, ...]
-    finals: tuple[FinalWin, ...]
-    troubles: tuple[Trouble, ...] = ()
-
-
-class TakenOver(msgspec.Struct, frozen=True):
-    """The first event of a job that had another master: the contents of its ledger, the answers of
-    the nodes, and the usable nodes."""
-
-    nodes: tuple[NodeSlots, ...]
-    written: Written
-    holdings: Mapping[Member, JobAdopted]
-
-
-class Committed(msgspec.Struct, frozen=True):
-    """The batch with this number is in the ledger."""
-
-    number: int
-
-
-class AttemptTaken(msgspec.Struct, frozen=True):
-    """The node accepted a Start: the attempt runs, or waits in the node's queue.
-
-    ``behind_others``: attempts of other jobs have all its slots.
-    """
-
-    attempt: AttemptId
-    node: Member
-    behind_others: bool = False
-
-
-class AttemptRefused(msgspec.Struct, frozen=True):
-    """The node refused a Start, or did not answer.
-
-    ``busy``: it has no room now. Otherwise it refused or could not be reached, and the attempt may
-    even have started. ``reason`` is a sentence for users.
-    """
-
-    attempt: AttemptId
-    node: Member
-    busy: bool
-    reason: str = ""
-
-
-class Tick(msgspec.Struct, frozen=True):
-    """Time has passed. Needed at least every quarter of ``node_silence_s_max``."""
-
-
-class Cancel(msgspec.Struct, frozen=True):
-    """A client wants the job to end. ``reason`` is a sentence for users."""
-
-    reason: str
-
-
-Event = (
-    NodesKnown
-    | TakenOver
-    | Committed
-    | AttemptTaken
-    | AttemptRefused
-    | AttemptReport
-    | AttemptsRunning
-    | Tick
-    | Cancel
-)
-
-
-# ----------------------------------------------------------------------
-# The scheduler's decisions, as values. The master carries them out in the given order.
-#
-# A Start is answered by AttemptTaken or AttemptRefused, and can fail. If a Stop is lost, that only
-# costs a slot some time. A Commit must be written, however long that takes, and is answered by
-# Committed; only one is under way at a time. Exactly one Finish follows after the Commit
-# with the job's end is written, and after it only Stops.
-
-
-class Start(msgspec.Struct, frozen=True):
-    """Start an attempt on the node. ``careful``: an earlier attempt ended badly, so the worker
-    notes each input record. ``skipping``: which bad ones can be left out."""
-
-    node: Member
-    attempt: AttemptId
-    work: Work
-    careful: bool
-    skipping: Skipping | None = None
-
-
-class Stop(msgspec.Struct, frozen=True):
-    """Stop an attempt that is no longer needed. Never one whose output counts."""
-
-    node: Member
-    attempt: AttemptId
-
-
-class Commit(msgspec.Struct, frozen=True):
-    """Write this to the ledger, before anything that follows from it.
-
-    Each shard replaces the one that the ledger had under its label. ``cuts`` and ``ending`` go to
-    the job's own record if they are not None. ``map_tasks`` are the map tasks that are new in the
-    shards.
-    """
-
-    number: int
-    shards: tuple[tuple[str, Shard], ...]
-    cuts: tuple[int, ...] | None
-    ending: JobEnd | None
-    map_tasks: tuple[int, ...]
-
-
-class Finish(msgspec.Struct, frozen=True):
-    """The job has ended, and its record says so."""
-
-    ending: JobEnd
-
-
-Effect = Start | Stop | Commit | Finish
-
-SLOW_LAG = 2.0
-"""A node is slow if its tasks take this many times the expected time."""
-
-REST_S_MIN = 0.25
-REST_S_MAX = 5.0
 
 
 class NodeState(msgspec.Struct, eq=False):

@@ -1,4 +1,16 @@
-"""Records when each slot ran which kind of task, for the dashboard."""
+"""Records which attempts ran where and when, in limited memory.
+
+Each slot of a node has a lane with its attempts, one after another. When there are too many
+attempts, neighbours in a lane are merged into one span if it is still short. The span keeps the
+number of its attempts and the time that they ran. The limit for "short" doubles each time::
+
+    ▐▌▐▌▐▌▐███████▌▐▌▐▌       6 attempts
+    ▐▒▒▒▒▌▐███████▌▐▒▒▌       3 spans, of 3, 1 and 2 attempts
+
+So only details are lost that would be too small to see, and a job of 100,000 tasks takes no more
+memory than one of 2,000. In the same way, when there are too many marks of the job's progress,
+every second one is deleted, and from then on half as many are made.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +32,6 @@ from map_reduce.messages import (
     Timeline,
 )
 from map_reduce.messages.identifiers import Address
-
-# ------------------------------------------------------------------ what ran where and when
-
 
 GRAIN_S = 0.001
 """The limit for "short" at first."""
@@ -74,8 +83,6 @@ class TimelineKeeper:
         self._marks: list[PaceMark] = []
         self._hidden = 0
 
-    # ------------------------------------------------------------------ what happens
-
     def ended(self, attempt: Attempt, kind: str, now_s: float) -> None:
         """Add an attempt that had a slot and is no longer in flight."""
         lane = self._lane(attempt.node, attempt.slot)
@@ -114,8 +121,6 @@ class TimelineKeeper:
             lane = self._lanes[key] = []
         return lane
 
-    # ------------------------------------------------------------------ merging
-
     def _put_to(self, last: _LaneStretch, run: _LaneStretch, mixed: bool) -> bool:
         """Merge two neighbours if the result is short. Returns whether it did."""
         if run.upto_s - last.from_s > self._grain_s or (run.kind != last.kind and not mixed):
@@ -136,8 +141,6 @@ class TimelineKeeper:
                     if not (lane and self._put_to(lane[-1], run, mixed)):
                         lane.append(run)
             self._spans = sum(map(len, self._lanes.values()))
-
-    # ------------------------------------------------------------------ the result
 
     def told(self, running: list[Attempt], now_s: float) -> Timeline:
         """The whole timeline, with the attempts that are ``running``."""

@@ -55,14 +55,17 @@ from map_reduce.execution.functions import LoadedFunctions, prepared
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import Tracker
 from map_reduce.jobs.executor.executor import Attempts
-from map_reduce.jobs.executor.fetch import LostSource
-from map_reduce.jobs.master.context import Changes, Leases, Surroundings, inquire
+from map_reduce.jobs.executor.shuffle import LostSource
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.lookup import inquire
 from map_reduce.jobs.master.registry import Masters
 from map_reduce.jobs.master.watcher import Specifications
-from map_reduce.jobs.scheduling.ledger import partitions_for
+from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
-from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.jobs.steps import (
     AskEach,
     AskNode,

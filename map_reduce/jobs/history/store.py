@@ -26,17 +26,13 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import msgspec
 
-from map_reduce.errors import ClusterError, ProtocolError, Refused
-from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.history.entries import PAST_BYTES_MAX, encoded, past_job_of, without_secrets
 from map_reduce.messages import (
     PAST_JOBS_MAX,
-    PAST_LINES_MAX,
-    Failure,
     GetPastJobs,
     ListPastJobs,
     NewPastJobs,
@@ -45,44 +41,51 @@ from map_reduce.messages import (
     PastJobLine,
     PastJobLines,
     PastJobs,
-    Tally,
-    Timeline,
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
-from map_reduce.messages.identifiers import Member
-from map_reduce.records.lease import Lease
-from map_reduce.transport import Ask, Procedure
-from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import has_started
 from map_reduce.util.lazy import Log
-from map_reduce.util.redaction import redact, redact_links
 
 log = Log(__name__)
+
 NEW, BEFORE = "jobs.jsonl", "jobs-before.jsonl"
+
 
 FILE_BYTES_MAX = 32 << 20
 """The size of each of the two files, even if it has few jobs."""
 
+
 LINE_BYTES_MIN = 200
 """A file can have too many jobs only if it has this many bytes for each of ``jobs_max``."""
+
 
 COUNTS = 100
 """The jobs of a file are counted again after it has grown by this part of its smallest full size.
 Most scripts write one line, and need not read the whole file for it."""
 
+
 HEAD_BYTES = len('\n["') + 64
 """The start of a file, with the id of its first job, identifies it under any name."""
 
+
 CHUNK_BYTES = 1 << 20
+
 
 GATHER_S = 0.05
 """Lines that come within this time are written together, if no job needs to wait for the disk."""
 
+
 WRITE_S_MAX = 1.0
 """Closing waits at most this long for a disk that does not answer."""
 
+
 DAY_S = 86400.0
+
+UNREAD_MAX = 1000
+"""After this many added lines, the index is read from the files again."""
+
+T = TypeVar("T", bound=msgspec.Struct)
 
 
 class _LinePlace(msgspec.Struct, gc=False):
@@ -112,47 +115,8 @@ class _Counted(msgspec.Struct):
     line_ends: int = 0
 
 
-UNREAD_MAX = 1000
-"""After this many added lines, the index is read from the files again."""
-
-
-def redacted(job: PastJob) -> PastJob:
-    """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
-    replace = msgspec.structs.replace
-    failure = job.failure
-    if failure is not None:
-        failure = replace(failure, message=redact(failure.message), output=redact(failure.output))
-    skipped = tuple(
-        replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
-        for bad in job.tally.skipped
-    )
-    return replace(
-        job,
-        name=redact_links(job.name),
-        command=redact_links(job.command),
-        failure=failure,
-        tally=replace(job.tally, skipped=skipped),
-    )
-
-
-def _without_secrets(job: PastJob) -> PastJob:
-    """Return a job as it is stored, also without pickles that contain a secret."""
-
-    def safe(pickled: bytes) -> bytes:
-        text = pickled.decode("latin-1")
-        return pickled if redact(text) == text else b""
-
-    replace = msgspec.structs.replace
-    job = redacted(job)
-    failure = job.failure
-    if failure is not None:
-        failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
-    skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
-    return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
-
-
 class History:
-    """The history of ended jobs; see the module's docstring. Safe to use from many threads.
+    """The history of ended jobs in one folder. Safe to use from many threads.
 
     Problems with the files are logged once, and raise nothing.
 
@@ -195,13 +159,11 @@ class History:
         self._closing = threading.Event()
         self._writer: threading.Thread | None = None
 
-    # ------------------------------------------------------------------ storing jobs
-
     def note(self, job: PastJob) -> bytes:
         """Add a job to the history. Returns the line to send to other nodes."""
         if not self.jobs_max:
             return b""
-        job = _without_secrets(job)
+        job = without_secrets(job)
         if not self._later:
             line = encoded(job)
             self.add([line])
@@ -262,8 +224,6 @@ class History:
         if self._lock.acquire(timeout=WRITE_S_MAX):
             self._lock.release()
 
-    # ------------------------------------------------------------------ answering questions
-
     def listed(self, message: ListPastJobs) -> PastJobLines:
         """A page of ended jobs, the latest first."""
         self._write_waiting()
@@ -302,8 +262,6 @@ class History:
             told = later[: -PAST_JOBS_MAX - 1 : -1]
             upto = self._places[told[-1]].number if told else after
             return PastJobIds(self._life, upto, tuple(told))
-
-    # ------------------------------------------------------------------ the index
 
     @property
     def _oldest_s(self) -> float:
@@ -384,8 +342,6 @@ class History:
             return None
         return line if _key(line) is not None else None
 
-    # ------------------------------------------------------------------ writing
-
     def _write_later(self) -> None:
         while not self._closing.is_set():
             self._wake.wait()
@@ -460,9 +416,6 @@ class History:
             say("past jobs cannot be stored in %s: %s", self._new.parent, error)
 
 
-T = TypeVar("T", bound=msgspec.Struct)
-
-
 def _decoded(line: bytes, kind: type[T]) -> T | None:
     """Decode a line, or return None if it is damaged or incomplete."""
     try:
@@ -474,173 +427,3 @@ def _decoded(line: bytes, kind: type[T]) -> T | None:
 def _key(line: bytes) -> _Key | None:
     key = _decoded(line, _Key)
     return key if key is not None and names.is_job_id(key.job_id) else None
-
-
-# ----------------------------------------------------------------------
-# A node that was away or is new asks others (the rules: ``jobs/scheduling/tasks.py``).
-
-
-NEWS_S, NEWS_SOON_S = 10.0, 0.5
-"""The pauses between questions. The second applies while nodes have news or were never asked."""
-
-
-class Hearsay:
-    """Fetches other nodes' history, a step at a time. ``pause_s``: when to take the next step."""
-
-    def __init__(
-        self, history: History, peers: Peers, nodes: Callable[[], Sequence[NodeSlots]]
-    ) -> None:
-        self.pause_s = NEWS_SOON_S
-        self._history = history
-        self._peers = peers
-        self._nodes = nodes
-        self._heard: dict[Member, Heard] = {}
-        self._turn = 0
-
-    def step(self) -> None:
-        """Ask the next node. If it does not answer, its neighbours deal with that."""
-        self.pause_s = NEWS_S
-        others = [*fingers(self._peers.member, [node.member for node in self._nodes()])]
-        self._heard = {peer: heard for peer, heard in self._heard.items() if peer in others}
-        if not others:
-            self.pause_s = NEWS_SOON_S  # this node may have just joined
-            return
-        self._turn += 1
-        peer = others[self._turn % len(others)]
-        heard = self._heard.get(peer, Heard())
-        try:
-            news = perform(news_from(peer, heard, self._history.knows), self._peers.ask)
-        except ClusterError as error:
-            log.info("%s did not send its past jobs: %s", peer.address, error)
-            return
-        self._history.add(news.lines)
-        self._heard[peer] = news.heard
-        if news.heard != heard or len(self._heard) < len(others):
-            self.pause_s = NEWS_SOON_S
-
-
-# ------------------------------------------------------------------ ended jobs
-
-
-PAST_BYTES_MAX = 32 << 10
-"""The limit for one job; longer entries are shortened."""
-
-
-def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
-    """What to remember of a job, from the end that its record contains."""
-    tally = ending.tally
-    return PastJob(
-        job_id=job_id,
-        name=ending.name,
-        submitted_at_s=ending.submitted_at_s,
-        ended_at_s=ending.ended_at_s,
-        epoch=epoch,
-        progress=ending.progress,
-        skipped=tally.records_skipped + tally.keys_skipped,
-        failure=ending.failure,
-        tally=tally,
-        figures=ending.figures,
-        timeline=ending.timeline,
-    )
-
-
-def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
-    """What to remember of a job, from its record's value. None if the job has not ended.
-
-    Raises:
-        ProtocolError: the value is not that of a job's record.
-    """
-    lease = Lease.decode(value)
-    ending = JobState.decode(lease.payload).ending
-    if ending is None or not ending.ended_at_s:
-        return None
-    return past_job(job_id, lease.epoch, ending)
-
-
-def encoded(job: PastJob) -> bytes:
-    """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
-    line = msgspec.json.encode(job)
-    while len(line) > PAST_BYTES_MAX:
-        job = _shorter(job)
-        line = msgspec.json.encode(job)
-    return line
-
-
-def past_job_of(line: bytes) -> PastJob:
-    """Decode a line of the history. Raises ProtocolError if it is damaged."""
-    try:
-        return json_decoder(PastJob).decode(line)
-    except NOT_DECODABLE as error:
-        raise ProtocolError(f"a line of the history of jobs cannot be read: {error}") from error
-
-
-def _shorter(job: PastJob) -> PastJob:
-    """Leave out some of the least useful data."""
-    replace = msgspec.structs.replace
-    tally, failure = job.tally, job.failure
-    if tally.stacks:
-        fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
-        return replace(job, tally=replace(tally, stacks=fewer_stacks))
-    if job.timeline != Timeline():
-        return replace(job, timeline=Timeline())
-    if tally.skipped:
-        fewer = tally.skipped[: len(tally.skipped) // 2]
-        return replace(job, tally=replace(tally, skipped=fewer))
-    if failure is not None and failure.exception:
-        return replace(job, failure=replace(failure, exception=b""))
-    if failure is not None and failure.call:
-        return replace(job, failure=replace(failure, call=b""))
-    if failure is not None and failure.output:
-        return replace(job, failure=replace(failure, output=""))
-    if failure is not None and len(failure.message) > len(job.name):
-        half = failure.message[: len(failure.message) // 2]
-        return replace(job, failure=Failure(failure.kind, half))
-    if tally.counters:
-        return replace(job, tally=Tally())
-    return replace(job, name=job.name[: len(job.name) // 2])
-
-
-# ----------------------------------------------------------------------
-# Catching up.
-
-
-class Heard(NamedTuple):
-    """How far this node knows another node's news."""
-
-    life: int = 0
-    upto: int = 0
-
-
-class News(NamedTuple):
-    """What a node has sent: lines about jobs that were unknown here, and where to continue."""
-
-    lines: tuple[bytes, ...]
-    heard: Heard
-
-
-def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
-    """The members at the distances 1, 2, 4 … from this one on the ring."""
-    ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
-    place, far = ring.index(me), 1
-    while far < len(ring):
-        yield ring[(place + far) % len(ring)]
-        far *= 2
-
-
-def news_from(peer: Member, heard: Heard, knows: Callable[[str], bool]) -> Procedure[News]:
-    """Ask a node for ended jobs that are unknown here, in batches.
-
-    Raises:
-        ClusterError: the node does not answer, or refuses.
-    """
-    reply = yield Ask(peer, NewPastJobs(*heard))
-    if not isinstance(reply, PastJobIds):
-        raise Refused(f"{peer} did not say which jobs have ended: {reply}")
-    wanted = [job_id for job_id in reply.job_ids if not knows(job_id)]
-    lines: list[bytes] = []
-    for first in range(0, len(wanted), PAST_LINES_MAX):
-        told = yield Ask(peer, GetPastJobs(tuple(wanted[first : first + PAST_LINES_MAX])))
-        if not isinstance(told, PastJobs):
-            raise Refused(f"{peer} did not list the jobs that it knows: {told}")
-        lines += told.lines
-    return News(tuple(lines), Heard(reply.life, reply.upto))

@@ -1,0 +1,222 @@
+"""Reports the state of a node's attempts to their masters.
+
+Reports are sent in batches (``transport/peers.py``): while a master answers one batch, the next one
+collects. Each master also gets regular heartbeats with the progress of its attempts. A report that
+was not accepted is sent again with the next heartbeat.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.executor.state import Services
+from map_reduce.jobs.master.context import Self
+from map_reduce.jobs.steps import AskNode, Crew, Driver, Steps, in_one
+from map_reduce.messages import (
+    Answer,
+    AttemptId,
+    AttemptReport,
+    AttemptsRunning,
+    Done,
+    GivenBack,
+    JobOver,
+    JobStatus,
+    NoJob,
+    Rest,
+    Running,
+    StartAttempt,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.transport.peers import AnswerHeard
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+Inquire = Callable[[str], Steps[JobStatus | JobOver | None]]
+"""Ask a job's watchers about it. Returns None if no node knows the job."""
+
+
+class ReportPost(Protocol):
+    """Sends reports in batches, as :class:`~map_reduce.transport.peers.Post` does."""
+
+    def put(
+        self, peer: Address, key: Hashable, item: AttemptReport, heard: AnswerHeard
+    ) -> None: ...
+
+    def has(self, peer: Address, key: Hashable) -> bool: ...
+
+    def withdraw(self, peer: Address, key: Hashable) -> bool: ...
+
+    def flush(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class MasterContact(NamedTuple):
+    """How an executor reaches the masters of jobs.
+
+    Attributes:
+        post: sends reports to masters.
+        find_master: asks for the current master of a job whose master is silent.
+        is_over: whether a job is known to have ended.
+    """
+
+    post: ReportPost
+    find_master: Inquire
+    is_over: Callable[[str], bool]
+
+
+class MasterReporter:
+    """Sends an executor's messages to masters. Safe to use from many threads.
+
+    Args:
+        state: the executor's state, which is used only while ``lock`` is held.
+        end_job: called with a job that has ended or is given up.
+    """
+
+    def __init__(
+        self,
+        me: Self,
+        driver: Driver,
+        masters: MasterContact,
+        state: Services,
+        lock: threading.Lock,
+        end_job: Callable[[str], None],
+    ) -> None:
+        self._me = me
+        self._driver = driver
+        self._post = masters.post
+        self._find_master = masters.find_master
+        self._state = state
+        self._lock = lock
+        self._end_job = end_job
+
+    def report_rest(self, order: StartAttempt, rest: Rest) -> None:
+        """Tell the master that an attempt gives input records back, for other attempts."""
+        with self._lock:
+            self._state.gave_back(order, rest)
+        self._send_rests([order])
+
+    def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
+        """Tell masters what attempts gave back. If a master does not accept it, it is sent again
+        with the signs of life and with the attempt's end."""
+        for order in orders:
+            with self._lock:
+                report = self._state.rest_of(order, self._me.member)
+            if report is not None and not self._post.has(*report):
+                master, message = report
+                answered = partial(self._on_rest_answer, message)
+                self._post.put(master, message, message, answered)
+        self._post.flush()
+
+    def _on_rest_answer(self, message: GivenBack, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.told(message)
+
+    def report_ends(self, orders: Iterable[StartAttempt]) -> None:
+        """Tell masters that attempts have ended. If a master does not accept a report, it is sent
+        again with the signs of life."""
+        for order in orders:
+            with self._lock:
+                report = self._state.report(order, self._me.member)
+            if report is not None:
+                master, message = report
+                answered = partial(self._on_end_answer, order.attempt, message.epoch)
+                self._post.put(master, order.attempt, message, answered)
+        self._post.flush()
+
+    def _on_end_answer(self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.reported(attempt, epoch)
+            self.invite()
+        elif isinstance(answer, JobOver):
+            # In a thread, since there can be much to delete.
+            ended = partial(self._end_job, attempt.job_id)
+            self._driver.start(Crew.KEEPERS, in_one(ended))
+        else:  # NoJob: the master was restarted or has been superseded
+            log.info("%s could not be reported yet: %s", attempt, answer)
+
+    def invite(self, *, again: bool = False) -> None:
+        """Tell refused masters that there is room. A master that misses this asks again later."""
+        with self._lock:
+            invitations = self._state.invitations(self._me.member, again=again)
+        for master, message in invitations:
+            self._post.put(master, message, message, lambda answer: None)
+        if invitations:
+            self._post.flush()
+
+    def send_heartbeats(self, in_pool: Iterable[Running]) -> Steps[None]:
+        """Send each master the unreported ends and the progress of its attempts here.
+
+        Masters without attempts here get one too: their answer tells the node if the job has ended.
+        """
+        progress = {running.attempt: running for running in in_pool}
+        with self._lock:
+            orders = list(self._state.orders.values())
+            masters = self._state.masters()
+            due = self._state.signs_due()
+            unreported = [o for o in orders if o.attempt in self._state.unreported]
+            untold = [o for o in orders if o.attempt in self._state.untold]
+        self.report_ends(
+            order
+            for order in unreported
+            if not self._post.has(masters[order.attempt.job_id], order.attempt)
+        )
+        self._send_rests(untold)
+        self.invite(again=True)
+        silent: set[Address] = set()  # wait for each master only once in a round
+        by_job: dict[str, list[Running]] = {}
+        for order in orders:
+            running = progress.get(order.attempt, Running(order.attempt, 0, 0))
+            by_job.setdefault(order.attempt.job_id, []).append(running)
+        for job_id, master in due.items():
+            if master in silent:
+                yield from self._look_up_master(job_id, "")
+            elif not (
+                yield from self._send_heartbeat(job_id, master, tuple(by_job.get(job_id, ())))
+            ):
+                silent.add(master)
+
+    def _send_heartbeat(
+        self, job_id: str, master: Address, running: tuple[Running, ...]
+    ) -> Steps[bool]:
+        message = AttemptsRunning(job_id, self._me.member, running)
+        try:
+            reply = yield AskNode(master, message, (Done, JobOver, NoJob))
+        except ClusterError as error:
+            yield from self._look_up_master(job_id, str(error))
+            return False
+        if isinstance(reply, JobOver):
+            self._end_job(job_id)
+        elif isinstance(reply, NoJob):
+            yield from self._look_up_master(job_id, f"{master} does not know the job")
+        else:
+            with self._lock:
+                self._state.heard_of(job_id)
+        return True
+
+    def _look_up_master(self, job_id: str, problem: str) -> Steps[None]:
+        """Ask the watchers for the current master of a job. Give up after a long silence."""
+        with self._lock:
+            if not self._state.inquires(job_id):
+                return
+        known = yield from self._find_master(job_id)
+        with self._lock:
+            given_up = self._state.learnt(job_id, known)
+        if given_up:
+            if known is None:
+                log.warning("job %s has no master any more: %s", job_id, problem)
+            self._end_job(job_id)
+
+    def withdraw(self, master: Address, attempt: AttemptId) -> None:
+        """Drop the report of a stopped attempt, unless it has been sent."""
+        self._post.withdraw(master, attempt)
+
+    def close(self) -> None:
+        self._post.close()

@@ -1,0 +1,79 @@
+"""Reads the map outputs of other nodes on this machine in place.
+
+Nodes on loopback are on one machine. Without certificates they also belong to one user, who can
+read all their files; with certificates that is not certain. So a node asks another one on
+loopback for its files: the path of each, and its device, inode and size. It makes a hard link to
+the file in the attempt's own folder, and checks that the link is the expected file, a plain file,
+and owned by this user. If any of that fails (another user, a container's own file system, another
+disk, a deleted file), the node requests the bytes as from any other node.
+
+The link keeps the file's bytes until the attempt has ended, even if the other node deletes the
+file or dies.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from map_reduce.errors import ClusterError
+from map_reduce.messages import RANGES_MAX, FilePlace, FilePlaces, GetFiles, ReduceWork
+from map_reduce.messages.local_files import LocalSource
+from map_reduce.transport.peers import Peers
+
+FILE_BYTES_MIN = 64 << 10
+"""Smaller parts of a map output are cheaper to request together with others."""
+
+
+def sources_on_this_machine(
+    peers: Peers, work: ReduceWork, numbers: Iterable[int], make_folder: Callable[[], Path]
+) -> dict[int, LocalSource]:
+    """Link those of the given sources that can be read in place.
+
+    Args:
+        numbers: numbers of sources on other nodes.
+        make_folder: creates the folder for the links.
+    """
+    if not peers.member.address.is_loopback:
+        return {}
+    of_node: dict[int, list[int]] = {}
+    for number in numbers:
+        place, _, _, length_bytes = work.rows[number]
+        if length_bytes >= FILE_BYTES_MIN and work.nodes[place].is_loopback:
+            of_node.setdefault(place, []).append(number)
+    found: dict[int, LocalSource] = {}
+    for place, asked in of_node.items():
+        for begin in range(0, len(asked), RANGES_MAX):
+            some = asked[begin : begin + RANGES_MAX]
+            message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in some))
+            try:
+                files = peers.request(work.nodes[place], message, FilePlaces).files
+            except ClusterError:  # its bytes are requested instead, with more patience
+                break
+            for number, file in zip(some, files, strict=False):
+                _, _, offset, length_bytes = work.rows[number]
+                if not file.path or offset + length_bytes > file.size_bytes:
+                    continue
+                name = make_folder() / f"source-{number}"
+                if _is_linked(file, name):
+                    found[number] = LocalSource(name, offset, length_bytes)
+    return found
+
+
+def _is_linked(file: FilePlace, name: Path) -> bool:
+    """Make ``name`` a hard link to the file. Returns whether it is the expected file."""
+    try:
+        os.link(file.path, name, follow_symlinks=False)
+        got = os.lstat(name)
+    except (OSError, ValueError):  # ValueError: no file can have this name
+        return False
+    if (
+        stat.S_ISREG(got.st_mode)
+        and got.st_uid == os.getuid()
+        and (got.st_dev, got.st_ino, got.st_size) == (file.device, file.inode, file.size_bytes)
+    ):
+        return True
+    name.unlink()
+    return False

@@ -1,0 +1,56 @@
+"""Serves this node's map outputs to the nodes that reduce them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from map_reduce.blocks.store import BlockStore
+from map_reduce.errors import BlockMissingError
+from map_reduce.messages import FilePlace, FilePlaces, GetFiles, GetRanges, Message, NoBlock, Ranges
+from map_reduce.messages.identifiers import Address
+
+NOWHERE = FilePlace("", 0, 0, 0)
+
+
+def ranges_of(store: BlockStore, message: GetRanges) -> Message:
+    """Answer a request for parts of map outputs on this node."""
+    found = []
+    for name, offset, length_bytes in message.rows:
+        try:
+            data, _ = store.read(message.prefix + name, offset, length_bytes)
+        except BlockMissingError:
+            return NoBlock(message.prefix + name)
+        if len(data) < length_bytes:
+            return NoBlock(message.prefix + name)
+        found.append(data)
+    return Ranges(b"".join(found))
+
+
+def answers_about_map_outputs(
+    store: BlockStore, me: Address
+) -> dict[type[Message], Callable[[Any], Message]]:
+    """The handlers for requests from nodes that fetch map outputs from the node at ``me``."""
+    return {GetRanges: partial(ranges_of, store), GetFiles: partial(files_of, store, me)}
+
+
+def files_of(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
+    """Answer a request for the paths of map outputs. Nodes that are not on loopback get none."""
+    if not me.is_loopback:
+        return FilePlaces(())
+    return FilePlaces(tuple(_place(store, message.prefix + name) for name in message.names))
+
+
+def _place(store: BlockStore, name: str) -> FilePlace:
+    if store.bytes_of(name) is not None:  # path_of() would write it to disk
+        return NOWHERE
+    path = store.path_of(name)
+    try:
+        found = None if path is None else os.stat(path)
+    except OSError:
+        found = None  # deleted just now
+    if found is None:
+        return NOWHERE
+    return FilePlace(str(path), found.st_dev, found.st_ino, found.st_size)

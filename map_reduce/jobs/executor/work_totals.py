@@ -1,0 +1,59 @@
+"""Adds up the work that a node has done, for monitoring."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from typing import NamedTuple
+
+from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
+
+
+class WorkSoFar(NamedTuple):
+    """Attempts by phase and whether they failed; jobs by the phase in which they ended."""
+
+    attempts: dict[tuple[str, bool], int]
+    jobs: dict[str, int]
+    read_bytes: int
+    shuffled_bytes: int
+    spilled_bytes: int
+    cpu_s: float
+
+
+class WorkDone:
+    """The sums of one node. Safe to use from many threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._attempts: Counter[tuple[str, bool]] = Counter()
+        self._jobs: Counter[str] = Counter()
+        self._read_bytes = self._shuffled_bytes = self._spilled_bytes = 0
+        self._cpu_s = 0.0
+
+    def attempt_ended(self, phase: str, outcome: Outcome) -> None:
+        """Add an attempt at a task that this node carried out."""
+        with self._lock:
+            self._attempts[phase, isinstance(outcome, Failed)] += 1
+            if not isinstance(outcome, MapOutput | ReduceOutput):
+                return
+            if phase == "reduce":
+                self._shuffled_bytes += outcome.counts.bytes_in
+            else:
+                self._read_bytes += outcome.counts.bytes_in
+            self._spilled_bytes += outcome.counts.spilled_bytes
+            self._cpu_s += outcome.counts.user_s
+
+    def job_ended(self, phase: str) -> None:
+        with self._lock:
+            self._jobs[phase] += 1
+
+    def so_far(self) -> WorkSoFar:
+        with self._lock:
+            return WorkSoFar(
+                dict(self._attempts),
+                dict(self._jobs),
+                self._read_bytes,
+                self._shuffled_bytes,
+                self._spilled_bytes,
+                self._cpu_s,
+            )

@@ -1,0 +1,1 @@
+"""Remembers ended jobs, on every node."""

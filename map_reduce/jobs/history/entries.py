@@ -1,0 +1,128 @@
+"""Builds and encodes the history's entry for an ended job.
+
+The job's record contains all that is remembered before any node learns of the end, so every node
+that reads the record builds the same entry.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from map_reduce.errors import ProtocolError
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState
+from map_reduce.messages import Failure, PastJob, Tally, Timeline
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.records.lease import Lease
+from map_reduce.util.redaction import redact, redact_links
+
+PAST_BYTES_MAX = 32 << 10
+"""The limit for one job; longer entries are shortened."""
+
+
+def redacted(job: PastJob) -> PastJob:
+    """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
+    replace = msgspec.structs.replace
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, message=redact(failure.message), output=redact(failure.output))
+    skipped = tuple(
+        replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
+        for bad in job.tally.skipped
+    )
+    return replace(
+        job,
+        name=redact_links(job.name),
+        command=redact_links(job.command),
+        failure=failure,
+        tally=replace(job.tally, skipped=skipped),
+    )
+
+
+def without_secrets(job: PastJob) -> PastJob:
+    """Return a job as it is stored, also without pickles that contain a secret."""
+
+    def safe(pickled: bytes) -> bytes:
+        text = pickled.decode("latin-1")
+        return pickled if redact(text) == text else b""
+
+    replace = msgspec.structs.replace
+    job = redacted(job)
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
+    skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
+    return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
+
+
+def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
+    """What to remember of a job, from the end that its record contains."""
+    tally = ending.tally
+    return PastJob(
+        job_id=job_id,
+        name=ending.name,
+        submitted_at_s=ending.submitted_at_s,
+        ended_at_s=ending.ended_at_s,
+        epoch=epoch,
+        progress=ending.progress,
+        skipped=tally.records_skipped + tally.keys_skipped,
+        failure=ending.failure,
+        tally=tally,
+        figures=ending.figures,
+        timeline=ending.timeline,
+    )
+
+
+def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
+    """What to remember of a job, from its record's value. None if the job has not ended.
+
+    Raises:
+        ProtocolError: the value is not that of a job's record.
+    """
+    lease = Lease.decode(value)
+    ending = JobState.decode(lease.payload).ending
+    if ending is None or not ending.ended_at_s:
+        return None
+    return past_job(job_id, lease.epoch, ending)
+
+
+def encoded(job: PastJob) -> bytes:
+    """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
+    line = msgspec.json.encode(job)
+    while len(line) > PAST_BYTES_MAX:
+        job = _shorter(job)
+        line = msgspec.json.encode(job)
+    return line
+
+
+def past_job_of(line: bytes) -> PastJob:
+    """Decode a line of the history. Raises ProtocolError if it is damaged."""
+    try:
+        return json_decoder(PastJob).decode(line)
+    except NOT_DECODABLE as error:
+        raise ProtocolError(f"a line of the history of jobs cannot be read: {error}") from error
+
+
+def _shorter(job: PastJob) -> PastJob:
+    """Leave out some of the least useful data."""
+    replace = msgspec.structs.replace
+    tally, failure = job.tally, job.failure
+    if tally.stacks:
+        fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
+        return replace(job, tally=replace(tally, stacks=fewer_stacks))
+    if job.timeline != Timeline():
+        return replace(job, timeline=Timeline())
+    if tally.skipped:
+        fewer = tally.skipped[: len(tally.skipped) // 2]
+        return replace(job, tally=replace(tally, skipped=fewer))
+    if failure is not None and failure.exception:
+        return replace(job, failure=replace(failure, exception=b""))
+    if failure is not None and failure.call:
+        return replace(job, failure=replace(failure, call=b""))
+    if failure is not None and failure.output:
+        return replace(job, failure=replace(failure, output=""))
+    if failure is not None and len(failure.message) > len(job.name):
+        half = failure.message[: len(failure.message) // 2]
+        return replace(job, failure=Failure(failure.kind, half))
+    if tally.counters:
+        return replace(job, tally=Tally())
+    return replace(job, name=job.name[: len(job.name) // 2])

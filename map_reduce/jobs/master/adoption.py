@@ -1,0 +1,45 @@
+"""Collects the running attempts and the outputs of a job for a master that has taken it over."""
+
+from __future__ import annotations
+
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.journal import Journal
+from map_reduce.jobs.scheduling.events import TakenOver, Written
+from map_reduce.jobs.steps import AskEach, Steps, bits_of
+from map_reduce.messages import AdoptJob, JobAdopted, Message, OutputKey
+from map_reduce.messages.identifiers import Member
+
+ADOPTION_S = 0.5
+"""How long a new master waits for the nodes' answers. Later answers are ignored."""
+
+
+def collect_holdings(around: Surroundings, journal: Journal, written: Written) -> Steps[TakenOver]:
+    """Ask all nodes at once for their attempts and outputs. Returns the scheduler's first event."""
+    nodes = around.nodes()
+    outputs: dict[Member, list[OutputKey]] = {}
+    for win in written.maps:
+        key = OutputKey(win.task, win.number, win.epoch, win.first)
+        outputs.setdefault(win.node, []).append(key)
+    listed = {node.member for node in nodes}
+    # Outputs that are no longer needed, or that were on a lost node, can have been made again
+    # without any node knowing of it.
+    useful = [win for win in written.maps if win.node in listed]
+    maps = bits_of(win.task for win in useful if not win.first)
+    parts = tuple((win.task, win.first) for win in useful if win.first)
+    finals = bits_of(won.task for won in written.finals)
+    master = around.me.member.address
+    messages = {
+        node.member: AdoptJob(
+            journal.job_id,
+            journal.epoch,
+            master,
+            maps,
+            finals,
+            tuple(outputs.get(node.member, ())),
+            parts,
+        )
+        for node in nodes
+    }
+    replies: dict[Member, Message] = yield AskEach(messages, ADOPTION_S)
+    holdings = {node: reply for node, reply in replies.items() if isinstance(reply, JobAdopted)}
+    return TakenOver(nodes, written, holdings)

@@ -1,0 +1,34 @@
+"""Finds the current master of a job by asking the nodes at the job's place on the ring."""
+
+from __future__ import annotations
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.steps import AskNode, Steps
+from map_reduce.messages import ENDED, Busy, GetJob, JobOver, JobStatus, NoJob
+from map_reduce.messages.identifiers import identifier_of
+from map_reduce.records.steps import FindOwners
+from map_reduce.ring.lookup import replica_group
+
+NO_PARTS = 1 << 40
+"""As the first part: no part of the result is wanted."""
+
+
+def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
+    """Ask for the latest master of a job. Returns None if no node knows the job."""
+    found: JobStatus | None = None
+    question, kinds = GetJob(job_id, NO_PARTS), (JobStatus, Busy, NoJob)
+    try:
+        group = replica_group((yield FindOwners(identifier_of(job_id))), replicas)
+    except ClusterError:
+        return None
+    for member in group:
+        try:
+            reply = yield AskNode(member.address, question, kinds)
+        except ClusterError:
+            continue
+        if isinstance(reply, JobStatus):
+            if reply.progress.phase in ENDED:
+                return JobOver(job_id)
+            if found is None or reply.epoch > found.epoch:
+                found = reply
+    return found

@@ -1,0 +1,101 @@
+"""Sends a master's orders to nodes, and turns the answers into events for its scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.master.context import OrderPost
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Event
+from map_reduce.messages import (
+    Answer,
+    AttemptId,
+    Busy,
+    Done,
+    JobSpec,
+    No,
+    Queued,
+    StartAttempt,
+    StopAttempt,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+
+class Orders:
+    """Sends the orders of one job's master.
+
+    Args:
+        post: the node's post, which sends the orders of all its masters to one node together.
+        me: the address to which nodes report attempts.
+        timeout_s: the attempts' time limit if the job sets none.
+        heard: called with each answer, as an event.
+    """
+
+    def __init__(
+        self,
+        post: OrderPost,
+        me: Address,
+        spec: JobSpec,
+        epoch: int,
+        timeout_s: float,
+        heard: Callable[[Event], object],
+    ) -> None:
+        self._post = post
+        self._me = me
+        self._spec = spec
+        self._epoch = epoch
+        self._timeout_s = spec.rules.timeout_s or timeout_s
+        self._heard = heard
+
+    def start(self, effect: Start) -> None:
+        """Send an order to start an attempt with the next :meth:`flush`."""
+        spec = self._spec
+        order = StartAttempt(
+            attempt=effect.attempt,
+            epoch=self._epoch,
+            master=self._me,
+            functions=spec.functions,
+            work=effect.work,
+            timeout_s=self._timeout_s,
+            careful=effect.careful,
+            skipping=effect.skipping,
+            memory_mb_max=spec.rules.memory_mb_max,
+            priority=spec.rules.priority,
+            profile=spec.rules.profile,
+        )
+        answered = partial(self._answered, effect.attempt, effect.node)
+        self._post.put(effect.node.address, effect.attempt, order, answered)
+
+    def stop(self, effect: Stop) -> None:
+        """Send an order to stop an attempt with the next :meth:`flush`. If the order to start it
+        was not sent yet, drop both."""
+        node, attempt = effect.node.address, effect.attempt
+        if not self._post.withdraw(node, attempt):
+            order = StopAttempt(attempt, self._epoch)
+            self._post.put(node, order, order, partial(_stopped, effect))
+
+    def flush(self) -> None:
+        self._post.flush()
+
+    def _answered(self, attempt: AttemptId, node: Member, answer: Answer | ClusterError) -> None:
+        """Turn a node's answer to an order, or its silence, into an event."""
+        if isinstance(answer, Done | Queued):
+            self._heard(AttemptTaken(attempt, node, isinstance(answer, Queued)))
+        elif isinstance(answer, Busy):
+            self._heard(AttemptRefused(attempt, node, busy=True))
+        else:
+            reason = str(answer)
+            if isinstance(answer, No):
+                reason = f"{node.address} refused it: {answer.reason}"
+            log.info("%s did not take %s: %s", node, attempt, reason)
+            self._heard(AttemptRefused(attempt, node, busy=False, reason=reason))
+
+
+def _stopped(effect: Stop, answer: Answer | ClusterError) -> None:
+    if not isinstance(answer, Done):  # costs a slot some time; signs of life name it again
+        log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)

@@ -1,0 +1,57 @@
+"""Defines the scheduler's decisions, as values that the master carries out in order.
+
+A Start is answered by AttemptTaken or AttemptRefused, and can fail. If a Stop is lost, that only
+costs a slot some time. A Commit must be written, however long that takes, and is answered by
+Committed; only one is under way at a time. Exactly one Finish follows after the Commit
+with the job's end is written, and after it only Stops.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from map_reduce.jobs.scheduling.stored import JobEnd, Shard
+from map_reduce.messages import AttemptId, Skipping, Work
+from map_reduce.messages.identifiers import Member
+
+
+class Start(msgspec.Struct, frozen=True):
+    """Start an attempt on the node. ``careful``: an earlier attempt ended badly, so the worker
+    notes each input record. ``skipping``: which bad ones can be left out."""
+
+    node: Member
+    attempt: AttemptId
+    work: Work
+    careful: bool
+    skipping: Skipping | None = None
+
+
+class Stop(msgspec.Struct, frozen=True):
+    """Stop an attempt that is no longer needed. Never one whose output counts."""
+
+    node: Member
+    attempt: AttemptId
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """Write this to the ledger, before anything that follows from it.
+
+    Each shard replaces the one that the ledger had under its label. ``cuts`` and ``ending`` go to
+    the job's own record if they are not None. ``map_tasks`` are the map tasks that are new in the
+    shards.
+    """
+
+    number: int
+    shards: tuple[tuple[str, Shard], ...]
+    cuts: tuple[int, ...] | None
+    ending: JobEnd | None
+    map_tasks: tuple[int, ...]
+
+
+class Finish(msgspec.Struct, frozen=True):
+    """The job has ended, and its record says so."""
+
+    ending: JobEnd
+
+
+Effect = Start | Stop | Commit | Finish

@@ -1,0 +1,155 @@
+"""Builds the error messages with which the scheduler fails a job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from map_reduce.errors import (
+    BadRecordsError,
+    ClusterError,
+    CounterError,
+    InputMissingError,
+    JobCancelledError,
+    NoNodeError,
+    ProtocolError,
+    Refused,
+)
+from map_reduce.jobs.scheduling.tasks import Task
+from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
+from map_reduce.messages.identifiers import Address, Member
+
+NAMED_MAX = 8
+"""How many nodes a message names before it only counts the rest."""
+
+
+BAD_NAMED_MAX = 5
+"""How many bad input records a message names."""
+
+
+def gave_up(task: Task, last: Failure) -> Failure:
+    """The task's last failure, with how often and where it was tried."""
+    if len(task.endings) == 1:
+        return last
+    tries = ", ".join(
+        f"attempt {ending.attempt.number + 1} on {ending.node} ({ending.kind})"
+        for ending in task.endings
+    )
+    return Failure(
+        last.kind,
+        f"{last.message}\nThis was the last of {len(task.endings)} failed attempts at "
+        f"{task.phase} task {task.index}: {tries}.",
+        last.exception,
+        last.output,
+        last.call,
+    )
+
+
+def repeated(task: Task, last: Failure) -> Failure:
+    """The task failed twice in the same way."""
+    tries = " and ".join(
+        f"attempt {ending.attempt.number + 1} on {ending.node}" for ending in task.endings
+    )
+    return Failure(
+        last.kind,
+        f"{last.message}\nThe same has happened in {tries}, so it was not tried again.",
+        last.exception,
+        last.output,
+        last.call,
+    )
+
+
+def with_unfit_nodes(task: Task, last: Failure) -> Failure:
+    """Add the nodes on which the task has failed for a local reason, if there are several."""
+    if len(task.unfit) < 2:
+        return last
+    names = _named_nodes(sorted(node.address for node in task.unfit))
+    message = f"{last.message}\nThe task has failed on every node that could run it: {names}."
+    return Failure(last.kind, message, last.exception, last.output, last.call)
+
+
+def _named_nodes(addresses: Sequence[Address]) -> str:
+    names = ", ".join(map(str, addresses[:NAMED_MAX]))
+    more = len(addresses) - NAMED_MAX
+    return f"{names} and {more} more nodes" if more > 0 else names
+
+
+def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
+    """More input records or keys were left out than the job allows."""
+    told = f"{excess} left out (on_bad_record). The first ones:{_listed(skipped)}"
+    return Failure(BadRecordsError.__name__, told)
+
+
+def with_those_before(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
+    """An attempt left out too much; add what other tasks have left out."""
+    if last.kind != BadRecordsError.__name__ or not skipped:
+        return last
+    told = f"{last.message}\nOther tasks had already left out, among others:{_listed(skipped)}"
+    return Failure(last.kind, told, output=last.output)
+
+
+def _listed(skipped: Sequence[BadRecord]) -> str:
+    return "".join(
+        f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
+        for bad in skipped[:BAD_NAMED_MAX]
+    )
+
+
+def lost_too_often(task: Task, last: str) -> Failure:
+    return Failure(
+        ClusterError.__name__,
+        f"{task.phase} task {task.index} was lost {task.losses} times because of its nodes, the "
+        f"last time because {last}. Check that the nodes stay up and can reach each other, then "
+        "submit the job again.",
+    )
+
+
+def no_node(seconds: float) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"for {seconds:g} s there has been no node with worker slots to run the job's tasks. "
+        "Start one, then submit the job again.",
+    )
+
+
+def all_refuse(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
+    """No node has accepted a task for ``seconds``."""
+    last = ""
+    if last_refusal is not None:
+        node, reason = last_refusal
+        last = f" The last to refuse was {node}: {reason or 'it gave no reason'}."
+    return Failure(
+        Refused.__name__,
+        f"for {seconds:g} s no node has accepted a task of the job.{last} Check that the nodes "
+        "can reach each other, then submit the job again.",
+    )
+
+
+def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
+    """For ``seconds``, none of the nodes that see the file at ``path`` has been in the ring."""
+    names = _named_nodes(readers)
+    return Failure(
+        InputMissingError.__name__,
+        f"{path} can be read only on {names}, and none of these nodes has been in the ring for "
+        f"{seconds:g} s. Start one of them, or make the file available to other nodes under the "
+        "same path, then submit the job again.",
+    )
+
+
+def wrong_output(attempt: AttemptId, node: Member, outcome: Outcome) -> Failure:
+    return Failure(
+        ProtocolError.__name__,
+        f"{attempt} on {node} ended with a {type(outcome).__name__} that does not belong to a "
+        f"{attempt.phase} task. Check that all nodes run the same version.",
+    )
+
+
+def too_many_counters(what: str) -> Failure:
+    return Failure(
+        CounterError.__name__,
+        f"{what}. To count many different things, return (thing, 1) pairs from map, and sum them "
+        "in reduce",
+    )
+
+
+def cancelled(reason: str) -> Failure:
+    return Failure(JobCancelledError.__name__, reason)

@@ -1,0 +1,89 @@
+"""Counts the attempts and map outputs that a job loses without its own fault.
+
+An output is lost with its node, or when a reduce attempt could not fetch or use it. A single
+failure does not show which end of a fetch is at fault. So the output is given up, and from the
+second time on the reduce task also goes to another node. If outputs of a node cannot be fetched
+repeatedly, all of its outputs are given up, or else each would cost a reduce attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from map_reduce.jobs.scheduling.commits import Commits
+from map_reduce.jobs.scheduling.job_failures import lost_too_often
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState, Task
+from map_reduce.messages import Failure, Source
+from map_reduce.messages.identifiers import Address
+
+FETCHES_FAILED_MAX = 3
+"""After this many failed fetches from one node, all of its outputs are given up."""
+
+
+class Losses:
+    """Notes the losses of one job. The scheduler decides what follows for the tasks.
+
+    Args:
+        losses_max: how often a task can be lost.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        nodes: Nodes,
+        commits: Commits,
+        account: ProgressCount,
+        losses_max: int,
+    ) -> None:
+        self._ledger = ledger
+        self._nodes = nodes
+        self._commits = commits
+        self._account = account
+        self._losses_max = losses_max
+
+    def count(self, task: Task, why: str) -> Failure | None:
+        """Count one more loss of the task. Returns the job's failure if that is too many."""
+        task.losses += 1
+        return lost_too_often(task, why) if task.losses > self._losses_max else None
+
+    def told(self, attempt: Attempt, sources: Sequence[Source]) -> str:
+        """Say why a reduce attempt is lost."""
+        task, at = attempt.task, attempt.node.member
+        if task.losses:
+            task.avoid |= {at}
+        first, more = sources[0], len(sources) - 1
+        others = f", nor {more} more" if more else ""
+        return f"{at} could not fetch or use {first.name} from {first.node}{others}"
+
+    def unusable(self, sources: Iterable[Source]) -> Iterator[tuple[NodeState, list[MapTask]]]:
+        """Yield the nodes of outputs that could not be fetched or used, each with the tasks whose
+        outputs there are given up. Outputs that have been given up since do not count."""
+        named: dict[Address, set[str]] = {}
+        for source in sources:
+            named.setdefault(source.node, set()).add(source.name)
+        for address, names in named.items():
+            holder = self._nodes.at(address)
+            lost = [] if holder is None else holder.outputs_named(names)
+            if holder is None or not lost:
+                continue
+            holder.fetches_failed += 1
+            if holder.fetches_failed >= FETCHES_FAILED_MAX:
+                holder.fetches_failed = 0
+                lost = list(holder.outputs)
+            yield holder, lost
+
+    def give_up(self, node: NodeState, tasks: Iterable[MapTask]) -> Iterator[MapTask]:
+        """Give up outputs that are lost. Yields the tasks to run again: those that an unfinished
+        reduce task still needs."""
+        for task in tasks:
+            if self._ledger.needs(task):
+                output = self._ledger.lose_output(task)
+                self._commits.lost(task)
+                del node.outputs[task]
+                self._account.take_back(output.counts)
+                if self._nodes.get(node.member):
+                    task.avoid |= {node.member}
+                yield task

@@ -1,0 +1,52 @@
+"""Fails a job that has waited too long for nodes or for its input: rule 7 of the scheduler."""
+
+from __future__ import annotations
+
+from map_reduce.jobs.scheduling import job_failures
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.task_queue import Pending
+from map_reduce.messages import Failure, JobSpec, path_of
+from map_reduce.messages.identifiers import Member
+
+
+class Patience:
+    """Notes when a node last worked for the job, and when its input could last be read.
+
+    Args:
+        no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
+    """
+
+    def __init__(self, spec: JobSpec, no_node_s_max: float, now_s: float) -> None:
+        self._spec = spec
+        self._no_node_s_max = no_node_s_max
+        self._served_s = now_s
+        self._readable_s = now_s
+        self._last_refusal: tuple[Member, str] | None = None
+
+    def served(self, now_s: float) -> None:
+        """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
+        came."""
+        self._served_s = now_s
+
+    def refused(self, node: Member, reason: str) -> None:
+        self._last_refusal = node, reason
+
+    def ends_with(
+        self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool
+    ) -> Failure | None:
+        """The failure of a job that has waited too long for its input or for nodes, else None."""
+        bound_s, slots = self._no_node_s_max, nodes.slots_total
+        unreadable = None if nodes.readers_alive else queue.for_readers()
+        failure: Failure | None = None
+        if unreadable is None:
+            self._readable_s = now_s
+        elif slots and now_s - self._readable_s > bound_s:
+            path = path_of(self._spec.splits[unreadable.index])
+            failure = job_failures.no_reader(bound_s, path, self._spec.readers)
+        if (slots and unreadable is not None) or at_work:
+            self._served_s = now_s
+        elif now_s - self._served_s > bound_s:
+            if slots:
+                return job_failures.all_refuse(bound_s, self._last_refusal)
+            return job_failures.no_node(bound_s)
+        return failure

@@ -1,0 +1,102 @@
+"""Sums what a job's user code has counted or left out, over the attempts that count.
+
+A task's tally is added when the task is committed, and subtracted when its output is lost. So
+each committed task is counted exactly once.
+"""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+
+from map_reduce.messages import (
+    BAD_RECORDS_KEPT_MAX,
+    COUNT_MAX,
+    COUNTERS_MAX,
+    STACKS_MAX,
+    BadRecord,
+    Tally,
+)
+
+PlaceInJob = tuple[int, int]
+"""A task within its phase. For a map task: its split and its first input record there."""
+
+
+STACKS_HEARD_MAX = 5000
+"""Limits the profile of a job, and so its master's memory."""
+
+
+class JobTally:
+    """Sums of tallies. Attributes are for reading.
+
+    Keeps the left-out input records that arrive first, and shows them in task order. The profile is
+    summed over all attempts that this master has heard of, whether they count or not.
+    """
+
+    def __init__(self) -> None:
+        self._stacks: dict[str, float] = {}
+        self.counters: dict[str, int] = {}
+        self.records_skipped = 0
+        self.keys_skipped = 0
+        self._names: dict[str, str] = {}  # so that each name is in memory only once
+        self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
+        self._kept: dict[tuple[str, PlaceInJob], tuple[BadRecord, ...]] = {}
+        self._room = BAD_RECORDS_KEPT_MAX
+
+    @property
+    def skipped(self) -> int:
+        return self.records_skipped + self.keys_skipped
+
+    def add(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
+        """Add a task's tally. Returns what to subtract if its output is lost.
+
+        The returned tally takes little memory: names are shared, and it has no input records.
+        """
+        counters = []
+        for told, count in tally.counters:
+            name = self._names.setdefault(told, told)
+            self.counters[name] = self.counters.get(name, 0) + count
+            self._tasks_counting[name] = self._tasks_counting.get(name, 0) + 1
+            counters.append((name, count))
+        for stack, seconds in tally.stacks:
+            if stack in self._stacks or len(self._stacks) < STACKS_HEARD_MAX:
+                self._stacks[stack] = self._stacks.get(stack, 0.0) + seconds
+        self.records_skipped += tally.records_skipped
+        self.keys_skipped += tally.keys_skipped
+        if kept := tally.skipped[: self._room]:
+            self._kept[phase, task] = kept
+            self._room -= len(kept)
+        return Tally(tuple(counters), tally.records_skipped, tally.keys_skipped)
+
+    def whole(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
+        """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
+        kept = self._kept.get((phase, task), ())
+        return Tally(tally.counters, tally.records_skipped, tally.keys_skipped, kept)
+
+    def take_back(self, phase: str, task: PlaceInJob, tally: Tally) -> None:
+        """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
+        for name, count in tally.counters:
+            self.counters[name] -= count
+            self._tasks_counting[name] -= 1
+            if not self._tasks_counting[name]:
+                del self.counters[name], self._tasks_counting[name], self._names[name]
+        self.records_skipped -= tally.records_skipped
+        self.keys_skipped -= tally.keys_skipped
+        self._room += len(self._kept.pop((phase, task), ()))
+
+    def too_much(self) -> str:
+        """Say which counter is too large or one too many, or return ""."""
+        if len(self.counters) > COUNTERS_MAX:
+            some = ", ".join(map(repr, islice(self.counters, 5)))
+            return f"the job has more than {COUNTERS_MAX} counters, among them {some}"
+        for name, count in self.counters.items():
+            if not -COUNT_MAX <= count <= COUNT_MAX:
+                return f"the counter {name!r} is too large: a counter has 62 bits"
+        return ""
+
+    def shown(self) -> Tally:
+        """The sums, as one tally for a message."""
+        kept = chain.from_iterable(self._kept[task] for task in sorted(self._kept))
+        counters = tuple(sorted(self.counters.items()))
+        stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
+        left_out = self.records_skipped, self.keys_skipped, tuple(kept)
+        return Tally(counters, *left_out, tuple(stacks))

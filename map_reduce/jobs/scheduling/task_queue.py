@@ -1,0 +1,144 @@
+"""Queues the tasks that wait for a node, grouped by the nodes that can run them.
+
+Almost every task can run on any node, or on any node that sees the input files. Only tasks that
+have failed somewhere avoid certain nodes. They go first, since the rest of the job may wait for
+them; tasks that avoid the same nodes share a queue. So finding a node's next task means a look at
+a few queues, never at all tasks.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import NamedTuple
+
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.tasks import NodeState, ReduceTask, Task
+from map_reduce.messages.identifiers import Member
+
+
+class Needs(NamedTuple):
+    """What a task requires of a node."""
+
+    reader: bool  # it must see the input files
+    avoid: frozenset[Member]  # it is none of these, if another is awake
+    unfit: frozenset[Member] = frozenset()  # nor of these, if there is another, awake or not
+    tried: frozenset[Member] = frozenset()  # the same, with less weight
+
+    @classmethod
+    def of(cls, task: Task) -> Needs:
+        return cls(task.readers_only, task.avoid, task.unfit, frozenset(task.evidence.nodes))
+
+    def met_by(self, node: NodeState, nodes: Nodes) -> bool:
+        """Whether the node can run the task, and the task need not wait for a better node."""
+        if self.reader and not node.reader:
+            return False
+        if node.member not in self.avoid:  # which includes the other two sets
+            return True
+        best = [*nodes.able(self.reader)]
+        for worse in (self.unfit, self.tried):
+            best = [other for other in best if other.member not in worse] or best
+        better = {other for other in best if other.member not in self.avoid}
+        return node in best and better.isdisjoint(nodes.awake())
+
+
+ANY_READER = Needs(reader=True, avoid=frozenset())
+
+
+class Pending:
+    """The tasks that wait for a node. Taking one that suits a node is O(1)."""
+
+    def __init__(self, tasks: Iterable[Task] = ()) -> None:
+        self._choosy: dict[Needs, deque[Task]] = {}
+        self._readers: deque[Task] = deque()
+        self._anywhere: deque[Task] = deque()
+        self._count = 0
+        for task in tasks:
+            self.add(task)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Task]:
+        return chain(*self._choosy.values(), self._readers, self._anywhere)
+
+    def for_readers(self) -> Task | None:
+        """A waiting task that needs a node that sees the input files, or None."""
+        for needs, queue in (*self._choosy.items(), (ANY_READER, self._readers)):
+            if needs.reader and queue:
+                return queue[0]
+        return None
+
+    @property
+    def readers_only(self) -> bool:
+        """Whether all waiting tasks need a node that sees the input files."""
+        return not self._anywhere and all(needs.reader for needs in self._choosy)
+
+    def add(self, task: Task) -> None:
+        """Add a new task after all others."""
+        if task.avoid:
+            self.put_back(task)
+        else:
+            (self._readers if task.readers_only else self._anywhere).append(task)
+            self._count += 1
+
+    def put_back(self, task: Task) -> None:
+        """Add a task that was given out before, ahead of the others."""
+        if task.avoid:
+            self._choosy.setdefault(Needs.of(task), deque()).append(task)
+        else:
+            (self._readers if task.readers_only else self._anywhere).appendleft(task)
+        self._count += 1
+
+    def has_for(self, node: NodeState, nodes: Nodes) -> bool:
+        """Whether a waiting task should run on this node."""
+        return bool(self._queue_for(node, nodes))
+
+    def take(self, node: NodeState, nodes: Nodes) -> Task | None:
+        """Remove and return the next task for this node, or None if there is none."""
+        queue = self._queue_for(node, nodes)
+        if not queue:
+            return None
+        task = queue.popleft()
+        self._count -= 1
+        if task.avoid and not queue:
+            del self._choosy[Needs.of(task)]
+        return task
+
+    def _queue_for(self, node: NodeState, nodes: Nodes) -> deque[Task]:
+        for needs, queue in self._choosy.items():
+            if needs.met_by(node, nodes):
+                return queue
+        return self._readers if self._readers and node.reader else self._anywhere
+
+
+def given(
+    queue: Pending, nodes: Nodes, sources_each: int, sources_max: int
+) -> Iterator[tuple[Task, NodeState]]:
+    """Take tasks from the queue, and yield each with its node. The caller starts each at once.
+
+    Args:
+        sources_each: how many map outputs a reduce task names.
+        sources_max: stop after tasks that name this many map outputs.
+    """
+    if not queue:
+        return  # looking at all nodes with room at each event would be slow
+    slots = nodes.slots_total
+    found = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
+    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(found)]
+    heapq.heapify(rooms)
+    sources = 0
+    while rooms and queue and sources < sources_max:
+        slow, _, order, node = heapq.heappop(rooms)
+        if node.queued >= 0 and (slow or len(queue) <= slots):
+            continue  # no task waits behind a slow node, or if tasks are few
+        task = queue.take(node, nodes)
+        if task is None:
+            continue
+        yield task, node
+        if isinstance(task, ReduceTask):
+            sources += sources_each
+        if node.queued < nodes.queued_max(node):
+            heapq.heappush(rooms, (slow, node.load, order, node))
