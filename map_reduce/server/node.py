@@ -53,10 +53,12 @@ from map_reduce.errors import (
     NoNodeError,
     Refused,
 )
-from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.executor.executor import Attempts, ExecutorObservers, ExecutorSettings
 from map_reduce.jobs.executor.fetch import Fetcher
 from map_reduce.jobs.executor.links import Links
 from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs
 from map_reduce.jobs.executor.work_totals import WorkDone
 from map_reduce.jobs.history.entries import past_of_record
@@ -422,21 +424,27 @@ class Node:
                 self._clock.now_s,
                 shuffles=self._elsewhere is None,
             ),
-            reports=Post(self.peers, ReportAttempts, "map-reduce-reports"),
-            store=self._store,
-            choose=self.blocks.choose,
             pool=self._pool,
             clock=self._clock,
-            attempts_max=ATTEMPTS_PER_SLOT_MAX * config.slots,
-            give_up_s=JOB_UNKNOWN_S,
-            inquire=partial(inquire, cluster.replicas),
-            is_over=lambda job_id: self.repair.deletions.is_over(job_id),
-            checked=self.changes.note,
-            outputs=self.outputs,
-            done=self._done,
-            alone=self._alone,
-            digests=not alone,
-            no_room=(lambda: "") if self._alone else room.refusal,
+            outputs=OutputStore(
+                self._store,
+                self.blocks.choose,
+                digests=not alone,
+                no_room=(lambda: "") if self._alone else room.refusal,
+            ),
+            masters=MasterContact(
+                post=Post(self.peers, ReportAttempts, "map-reduce-reports"),
+                find_master=partial(inquire, cluster.replicas),
+                is_over=lambda job_id: self.repair.deletions.is_over(job_id),
+            ),
+            settings=ExecutorSettings(
+                attempts_max=ATTEMPTS_PER_SLOT_MAX * config.slots,
+                give_up_s=JOB_UNKNOWN_S,
+                alone=self._alone,
+            ),
+            observers=ExecutorObservers(
+                printed=self.outputs, totals=self._done, on_verdict=self.changes.note
+            ),
         )
         self._closers.callback(self._attempts.close)
         self._closers.callback(self.blocks.close)

@@ -54,7 +54,9 @@ from map_reduce.execution.batches import batches_of
 from map_reduce.execution.functions import LoadedFunctions, prepared
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import Tracker
-from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.executor.executor import Attempts, ExecutorSettings
+from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle import LostSource
 from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.context import Surroundings
@@ -656,15 +658,15 @@ class JobService:
             me=me,
             driver=driver,
             fetching=lambda wanted: SimulatedFetcher(),
-            reports=SimulatedPost(host, ReportAttempts),
-            store=self._store,
-            choose=lambda names, size_bytes: names[0],
             pool=SimulatedPool(cluster, host, draws, slots),
             clock=clock,
-            attempts_max=8 * slots,
-            give_up_s=JOB_UNKNOWN_S,
-            inquire=partial(inquire, REPLICAS),
-            is_over=lambda job_id: self._told_over,
+            outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),
+            masters=MasterContact(
+                post=SimulatedPost(host, ReportAttempts),
+                find_master=partial(inquire, REPLICAS),
+                is_over=lambda job_id: self._told_over,
+            ),
+            settings=ExecutorSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
         )
         around = Surroundings(
             me=me,
