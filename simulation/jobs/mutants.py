@@ -25,58 +25,58 @@ class JobMutant(NamedTuple):
     new: Any
 
 
-def _whoever_took_it(plain: Callable[..., None]) -> Callable[..., None]:
+def _ignoring_epoch(original: Callable[..., None]) -> Callable[..., None]:
     def reported(self: Any, attempt: AttemptId, epoch: int) -> None:
-        service = self._jobs.get(attempt.job_id)
-        plain(self, attempt, epoch if service is None else service.epoch)
+        job = self._jobs.get(attempt.job_id)
+        original(self, attempt, epoch if job is None else job.epoch)
 
     return reported
 
 
-def _told_at_once(plain: Callable[..., None]) -> Callable[..., None]:
+def _finishing_before_commit(original: Callable[..., None]) -> Callable[..., None]:
     def end(self: Any, phase: Any, parts: Any = (), failure: Any = None) -> None:
-        plain(self, phase, parts, failure)
+        original(self, phase, parts, failure)
         self._effects.append(Finish(self.ending))
 
     return end
 
 
-def _boundless(plain: Callable[..., None]) -> Callable[..., None]:
+def _without_bounds(original: Callable[..., None]) -> Callable[..., None]:
     def restore(ledger: Any, *others: Any) -> None:
-        plain(ledger, *others)
+        original(ledger, *others)
         ledger.bounds = b""
 
     return restore
 
 
-def _as_at_first(plain: Callable[..., Any]) -> Callable[..., Any]:
-    def work(*given: Any) -> Any:
-        made = plain(*given)
-        is_map = isinstance(made, MapWork)
-        return msgspec.structs.replace(made, again=False) if is_map else made
+def _without_again_flag(original: Callable[..., Any]) -> Callable[..., Any]:
+    def work(*args: Any) -> Any:
+        result = original(*args)
+        is_map = isinstance(result, MapWork)
+        return msgspec.structs.replace(result, again=False) if is_map else result
 
     return work
 
 
 def _unfenced(epoch: int, payload: Callable[[bytes], bytes], until_s: Any = None) -> Any:
     def change(value: bytes | None) -> bytes:
-        found = lease.Lease.decode(value)
-        return lease.Lease(epoch, found.master, 0.0, payload(found.payload)).encode()
+        current = lease.Lease.decode(value)
+        return lease.Lease(epoch, current.master, 0.0, payload(current.payload)).encode()
 
     return change
 
 
-def _forgetful(plain: Callable[..., Any]) -> Callable[..., Any]:
+def _without_wins(original: Callable[..., Any]) -> Callable[..., Any]:
     def read(self: Any, *cut: int) -> Any:
-        written = yield from plain(self, *cut)
-        return written._replace(maps=(), finals=(), troubles=())
+        written = yield from original(self, *cut)
+        return written._replace(maps=(), finals=(), failure_histories=())
 
     return read
 
 
-def _first_only(plain: Callable[..., Any]) -> Callable[..., Any]:
+def _first_only(original: Callable[..., Any]) -> Callable[..., Any]:
     def take(self: Any) -> Any:
-        batch = plain(self)
+        batch = original(self)
         return batch and peers.PeerBatch(batch.peer, batch.items[:1])
 
     return take
@@ -87,7 +87,7 @@ MUTANTS: dict[str, JobMutant] = {
         commits.Commits, "maps_written", property(lambda self: True)
     ),
     "tell-the-end-at-once": JobMutant(
-        scheduler.JobScheduler, "_end", _told_at_once(scheduler.JobScheduler._end)
+        scheduler.JobScheduler, "_end", _finishing_before_commit(scheduler.JobScheduler._end)
     ),
     "nobody-takes-over": JobMutant(
         job_watch.JobWatch, "step", lambda self, *given: job_watch.WatchStep.REST
@@ -98,14 +98,16 @@ MUTANTS: dict[str, JobMutant] = {
     ),
     "nothing-is-adopted": JobMutant(scheduler, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
-        state.Services, "reported", _whoever_took_it(state.Services.reported)
+        state.Services, "reported", _ignoring_epoch(state.Services.reported)
     ),
     "the-ledger-is-not-read": JobMutant(
-        journal.Journal, "read_ledger", _forgetful(journal.Journal.read_ledger)
+        journal.Journal, "read_ledger", _without_wins(journal.Journal.read_ledger)
     ),
-    "a-takeover-forgets-the-bounds": JobMutant(scheduler, "restore", _boundless(recovery.restore)),
+    "a-takeover-forgets-the-bounds": JobMutant(
+        scheduler, "restore", _without_bounds(recovery.restore)
+    ),
     "a-useless-output-is-made-as-before": JobMutant(
-        ledger.Ledger, "work", _as_at_first(ledger.Ledger.work)
+        ledger.Ledger, "work", _without_again_flag(ledger.Ledger.work)
     ),
     "only-the-first-of-a-batch-goes": JobMutant(
         peers.Outbox, "take", _first_only(peers.Outbox.take)
@@ -128,9 +130,9 @@ def mutated(name: str | None) -> Iterator[None]:
         yield
         return
     owner, attribute, new = MUTANTS[name]
-    plain = owner.__dict__[attribute]
+    original = owner.__dict__[attribute]
     setattr(owner, attribute, new)
     try:
         yield
     finally:
-        setattr(owner, attribute, plain)
+        setattr(owner, attribute, original)

@@ -186,8 +186,8 @@ class FakeCluster:
                 self.all_batches.append(effect)
             else:
                 self.ending = effect.ending
-        told = tuple(effect for effect in effects if not isinstance(effect, Commit))
-        return told + self.write() if self.batches and self.writes_at_once else told
+        visible = tuple(effect for effect in effects if not isinstance(effect, Commit))
+        return visible + self.write() if self.batches and self.writes_at_once else visible
 
     def write(self) -> tuple[Effect, ...]:
         """The batch under way reaches the ledger; what the scheduler does then."""
@@ -251,8 +251,8 @@ class FakeCluster:
         wins = [win for win in ledger.maps.values() if win.node == at]
         keys = ((win.name, OutputKey(win.task, win.number, win.epoch, win.first)) for win in wins)
         lost = tuple(key for name, key in keys if name not in node.outputs)
-        held = *node.running, *unwritten
-        return JobAdopted(held, lost, tuple(map(node.ends.get, held)))
+        attempts = *node.running, *unwritten
+        return JobAdopted(attempts, lost, tuple(map(node.ends.get, attempts)))
 
     def know(self) -> None:
         listed = (NodeSlots(at, node.slots) for at, node in self.nodes.items())
@@ -391,11 +391,11 @@ class FakeCluster:
         assert self.ending.failure is None, self.ending
         self.check_counters()
         partitions = self.scheduler.ledger.partitions
-        found = [[tuple(piece) for piece in json.loads(part.inline)] for part in self.ending.parts]
-        for pieces in found:
+        stored = [[tuple(piece) for piece in json.loads(part.inline)] for part in self.ending.parts]
+        for pieces in stored:
             assert pieces == sorted(pieces), "sources are not in the order of the input"
         mapped: dict[tuple[int, int], list[int]] = {}
-        for split, first, last, partition in sorted(piece for pieces in found for piece in pieces):
+        for split, first, last, partition in sorted(piece for pieces in stored for piece in pieces):
             mapped.setdefault((split, partition), []).extend(range(first, last))
         splits = len(self.scheduler.spec.splits)
         assert mapped == {

@@ -20,8 +20,8 @@ class ChangedWork(MadeUpWork):
         super().__init__()
         self._fields = fields
 
-    def spec(self, *given: Any) -> Any:
-        return msgspec.structs.replace(super().spec(*given), **self._fields)
+    def spec(self, *args: Any) -> Any:
+        return msgspec.structs.replace(super().spec(*args), **self._fields)
 
 
 def run_of(splits: int = 4, **fields: Any) -> JobRun:

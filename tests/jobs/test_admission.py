@@ -30,7 +30,7 @@ class Node:
             attempts_max=100,
             give_up_s=30,
             is_over=lambda job_id: False,
-            holds=lambda name: True,
+            has_output=lambda name: True,
             slots=slots,
         )
         assert all(map(self.takes, range(SEATS)))
@@ -72,7 +72,7 @@ def test_a_long_job_makes_room_and_continues():
 def test_a_job_with_slow_records_makes_room_before_its_attempt_ends():
     node = Node()
     running = node.services.orders[order(0).attempt]
-    node.services.gave_back(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
+    node.services.note_rest(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
     assert node.takes("small")
 
 

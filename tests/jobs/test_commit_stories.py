@@ -33,7 +33,7 @@ def run_all(cluster):
         cluster.feed(cluster.end(at, attempt))
 
 
-def test_a_job_of_one_task_is_written_once_and_told_afterwards():
+def test_a_job_of_one_task_is_written_once_and_announced_afterwards():
     cluster = slow_ledger(1, A)
     run_all(cluster)
     assert cluster.ending is None
@@ -59,7 +59,7 @@ def test_reduce_tasks_wait_for_the_ledger_and_map_tasks_do_not():
     assert len(starts_of(cluster, ReduceWork)) >= 2  # one for each slot; more can wait
 
 
-def test_a_failure_is_told_once_it_is_written():
+def test_a_failure_is_announced_once_it_is_written():
     cluster = slow_ledger(3, A)
     cluster.take_all()
     cluster.end_one("map", 1, raised())
@@ -220,13 +220,13 @@ def test_an_output_that_is_lost_before_it_is_written_is_not_written():
 def test_an_output_that_is_gone_with_its_node_is_made_again():
     cluster = of_items(6, A, B)
     cluster.settle("reduce")
-    held = len(cluster.nodes[B].outputs)
+    on_node = len(cluster.nodes[B].outputs)
     maps = len(starts_of(cluster, MapWork))
     cluster.crash(B, noticed=False)
     cluster.take_over()
     cluster.settle()
     cluster.check_result()
-    assert len(starts_of(cluster, MapWork)) == maps + held
+    assert len(starts_of(cluster, MapWork)) == maps + on_node
 
 
 def test_an_output_that_its_node_does_not_have_any_more_is_made_again():
@@ -252,7 +252,7 @@ def test_the_reduce_tasks_are_cut_once_whatever_slots_the_next_master_sees():
     cluster.check_result()
 
 
-def test_a_node_that_did_not_answer_is_told_to_stop_what_is_done_elsewhere():
+def test_a_node_that_did_not_answer_is_ordered_to_stop_what_is_done_elsewhere():
     cluster = of_items(2, A, B, slots=1)
     cluster.take_all()
     cluster.take_over(deaf=[B])
@@ -273,7 +273,7 @@ def test_progress_goes_on_from_what_is_in_the_ledger():
     assert after.map_tasks_done == 12
 
 
-def test_a_job_without_input_and_one_that_nobody_began_can_be_taken_over():
+def test_a_job_without_input_and_one_without_a_first_master_can_be_taken_over():
     for splits in (0, 1, 5):
         cluster = of_items(splits)
         cluster.take_over()

@@ -15,7 +15,14 @@ import pytest
 from guards import guard
 
 from map_reduce.jobs.history.entries import PAST_BYTES_MAX, encoded, past_job_of
-from map_reduce.jobs.history.gossip import NEWS_S, NEWS_SOON_S, Heard, Hearsay, fingers, news_from
+from map_reduce.jobs.history.gossip import (
+    NEWS_S,
+    NEWS_SOON_S,
+    GossipCursor,
+    Hearsay,
+    fetch_missed,
+    fingers,
+)
 from map_reduce.jobs.history.store import BEFORE, LINE_BYTES_MIN, NEW, History
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.messages import (
@@ -45,24 +52,26 @@ def job(number: int, ended_at_s: float | None = None, name: str = "words") -> Pa
 def history(
     folder: Path, *, jobs_max: int = 10_000, days_max: float = 90.0, later: bool = False
 ) -> History:
-    made = History(folder, jobs_max=jobs_max, days_max=days_max, later=later, wall_s=lambda: NOW_S)
-    guard(made, made._lock, "_places", "_read", "_unread", "_counted")
-    return made
+    created = History(
+        folder, jobs_max=jobs_max, days_max=days_max, later=later, wall_s=lambda: NOW_S
+    )
+    guard(created, created._lock, "_places", "_read", "_unread", "_counted")
+    return created
 
 
-def pages(of: History, beginning: str = "") -> list[list[int]]:
+def pages(store: History, beginning: str = "") -> list[list[int]]:
     """The numbers of the jobs, answer by answer."""
-    found, message = [], ListPastJobs(math.inf, "", beginning)
+    result, message = [], ListPastJobs(math.inf, "", beginning)
     while True:
-        told = of.listed(message)
-        found.append([int(line.job_id, 16) for line in told.lines])
-        if not told.more:
-            return found
-        message = ListPastJobs(told.lines[-1].ended_at_s, told.lines[-1].job_id, beginning)
+        reply = store.listed(message)
+        result.append([int(line.job_id, 16) for line in reply.lines])
+        if not reply.more:
+            return result
+        message = ListPastJobs(reply.lines[-1].ended_at_s, reply.lines[-1].job_id, beginning)
 
 
-def numbers(of: History) -> list[int]:
-    return [number for page in pages(of) for number in page]
+def numbers(store: History) -> list[int]:
+    return [number for page in pages(store) for number in page]
 
 
 def test_a_past_job_is_read_back_unchanged(tmp_path: Path) -> None:
@@ -73,8 +82,8 @@ def test_a_past_job_is_read_back_unchanged(tmp_path: Path) -> None:
         tally=Tally((("ä", 2),), 1, 0, (bad,)),
     )
     history(tmp_path).note(kept)
-    told = history(tmp_path).told(GetPastJobs((kept.job_id, "0" * 64)))
-    assert [*map(past_job_of, told.lines)] == [kept]
+    reply = history(tmp_path).told(GetPastJobs((kept.job_id, "0" * 64)))
+    assert [*map(past_job_of, reply.lines)] == [kept]
 
 
 def test_the_history_has_one_end_of_a_job(tmp_path: Path) -> None:
@@ -88,22 +97,22 @@ def test_the_history_has_one_end_of_a_job(tmp_path: Path) -> None:
 
 
 def test_processes_share_a_folder(tmp_path: Path) -> None:
-    one, other = history(tmp_path), history(tmp_path)
+    entry, other = history(tmp_path), history(tmp_path)
     for number in range(6):
-        (one, other)[number % 2].note(job(number))
-    assert numbers(one) == numbers(other) == [5, 4, 3, 2, 1, 0]
-    one.add([encoded(job(3))])  # told twice, kept once
+        (entry, other)[number % 2].note(job(number))
+    assert numbers(entry) == numbers(other) == [5, 4, 3, 2, 1, 0]
+    entry.add([encoded(job(3))])  # told twice, kept once
     assert (tmp_path / NEW).read_bytes().count(b"words") == 6
 
 
 def test_the_latest_are_kept_in_files_that_stay_small(tmp_path: Path) -> None:
-    of = history(tmp_path, jobs_max=10)
+    store = history(tmp_path, jobs_max=10)
     for number in range(95):
-        of.note(job(number))
-    assert numbers(of) == numbers(history(tmp_path, jobs_max=10)) == [*range(94, 84, -1)]
+        store.note(job(number))
+    assert numbers(store) == numbers(history(tmp_path, jobs_max=10)) == [*range(94, 84, -1)]
     lines = b"".join((tmp_path / name).read_bytes() for name in (NEW, BEFORE)).count(b"words")
     assert 10 <= lines <= 20
-    assert not of.told(GetPastJobs((f"{0:064x}",))).lines
+    assert not store.told(GetPastJobs((f"{0:064x}",))).lines
 
 
 def test_a_script_does_not_read_a_long_history_to_add_a_line(
@@ -129,10 +138,10 @@ def test_a_script_does_not_read_a_long_history_to_add_a_line(
 
 
 def test_jobs_are_forgotten_in_time(tmp_path: Path) -> None:
-    of = history(tmp_path, days_max=2)
-    of.note(job(1, NOW_S - 3 * DAY_S))
-    of.note(job(2, NOW_S - DAY_S))
-    assert numbers(of) == [2]
+    store = history(tmp_path, days_max=2)
+    store.note(job(1, NOW_S - 3 * DAY_S))
+    store.note(job(2, NOW_S - DAY_S))
+    assert numbers(store) == [2]
 
 
 def test_a_file_whose_jobs_are_old_is_replaced(tmp_path: Path) -> None:
@@ -153,29 +162,29 @@ def test_a_torn_line_spoils_no_other(tmp_path: Path) -> None:
 
 
 def test_ten_thousand_are_listed_in_bounded_answers(tmp_path: Path) -> None:
-    of = history(tmp_path)
-    of.add([encoded(job(number)) for number in range(10_100)])
-    found = pages(of)
-    assert {len(page) for page in found} == {PAST_JOBS_MAX}
-    assert [number for page in found for number in page] == [*range(10_099, 99, -1)]
-    assert pages(of, f"{4095:064x}"[:-1]) == [[*range(4095, 4079, -1)]]
+    store = history(tmp_path)
+    store.add([encoded(job(number)) for number in range(10_100)])
+    result = pages(store)
+    assert {len(page) for page in result} == {PAST_JOBS_MAX}
+    assert [number for page in result for number in page] == [*range(10_099, 99, -1)]
+    assert pages(store, f"{4095:064x}"[:-1]) == [[*range(4095, 4079, -1)]]
 
 
-def test_a_folder_that_cannot_be_made_is_nobodys_trouble(
+def test_a_folder_that_cannot_be_created_raises_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").touch()
-    of = history(tmp_path / "file" / "history")
-    of.note(job(1))
-    of.note(job(2))
-    assert numbers(of) == []
+    store = history(tmp_path / "file" / "history")
+    store.note(job(1))
+    store.note(job(2))
+    assert numbers(store) == []
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_none_are_kept_where_none_are_wanted(tmp_path: Path) -> None:
-    of = history(tmp_path / "history", jobs_max=0)
-    assert of.note(job(1)) == b""
-    assert numbers(of) == []
+    store = history(tmp_path / "history", jobs_max=0)
+    assert store.note(job(1)) == b""
+    assert numbers(store) == []
     assert not (tmp_path / "history").exists()
 
 
@@ -197,58 +206,58 @@ def test_a_job_that_ends_while_python_3_12_exits_is_written(
 
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     monkeypatch.setattr(threading.Thread, "is_alive", lambda thread: False)
-    of = history(tmp_path, later=True)
-    of.note(job(1))
-    of.close()
+    store = history(tmp_path, later=True)
+    store.note(job(1))
+    store.close()
     assert numbers(history(tmp_path)) == [1]
 
 
 def test_a_past_job_written_later_is_readable_at_once_and_after_closing(tmp_path: Path) -> None:
-    of = history(tmp_path, later=True)
-    assert of.note(job(1)) == b""
-    assert numbers(of) == [1]
-    of.note(job(2))
-    of.close()
+    store = history(tmp_path, later=True)
+    assert store.note(job(1)) == b""
+    assert numbers(store) == [1]
+    store.note(job(2))
+    store.close()
     assert numbers(history(tmp_path)) == [2, 1]
 
 
 def test_a_job_that_ends_while_others_are_written_is_written_before_the_end(tmp_path: Path) -> None:
-    of = history(tmp_path, later=True)
-    append = of._append
+    store = history(tmp_path, later=True)
+    append = store._append
 
     def write(lines: Sequence[bytes]) -> None:
         append(lines)
-        if not of._closing.is_set():
-            of.note(job(2))
-            of._closing.set()
+        if not store._closing.is_set():
+            store.note(job(2))
+            store._closing.set()
 
-    of._append = write  # type: ignore[method-assign]
-    of.note(job(1))
-    of._writer.join(10)
+    store._append = write  # type: ignore[method-assign]
+    store.note(job(1))
+    store._writer.join(10)
     assert numbers(history(tmp_path)) == [2, 1]
-    of.close()
+    store.close()
 
 
-def test_a_job_that_is_told_twice_is_written_once(tmp_path: Path) -> None:
-    of = history(tmp_path)
+def test_a_job_that_is_added_twice_is_written_once(tmp_path: Path) -> None:
+    store = history(tmp_path)
     for _ in range(2):
-        of.add([encoded(job(1))])
+        store.add([encoded(job(1))])
     assert (tmp_path / NEW).read_bytes().count(b'"words"') == 1
 
 
-def test_a_past_job_written_later_is_written_even_if_nobody_asks(tmp_path: Path) -> None:
-    of, written = history(tmp_path, later=True), threading.Event()
-    append = of._append
+def test_a_past_job_written_later_is_written_even_without_a_request(tmp_path: Path) -> None:
+    store, written = history(tmp_path, later=True), threading.Event()
+    append = store._append
 
     def write(lines: Sequence[bytes]) -> None:
         append(lines)
         written.set()
 
-    of._append = write  # type: ignore[method-assign]
-    of.note(job(1))
+    store._append = write  # type: ignore[method-assign]
+    store.note(job(1))
     assert written.wait(10)
     assert numbers(history(tmp_path)) == [1]
-    of.close()
+    store.close()
 
 
 @pytest.mark.parametrize("text", ["a", "\x00", "ä", '"'])
@@ -263,17 +272,17 @@ def test_the_line_of_a_past_job_is_short_however_long_its_texts_are(text: str) -
     line = encoded(full)
     assert len(line) <= PAST_BYTES_MAX
     assert b"\n" not in line
-    found = past_job_of(line)
-    assert found.job_id == full.job_id
-    assert found.failure is not None
-    assert long.startswith(found.failure.message)
+    result = past_job_of(line)
+    assert result.job_id == full.job_id
+    assert result.failure is not None
+    assert long.startswith(result.failure.message)
 
 
 def members(count: int) -> list[Member]:
     return [Member(Address("node", port), 1) for port in range(1, count + 1)]
 
 
-def test_a_node_that_was_away_hears_all_and_each_once(tmp_path: Path) -> None:
+def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.add([encoded(job(number)) for number in range(1200)])
     here.note(job(7))
@@ -286,17 +295,17 @@ def test_a_node_that_was_away_hears_all_and_each_once(tmp_path: Path) -> None:
         asked.extend(int(job_id, 16) for job_id in ask.message.job_ids)
         return there.told(ask.message)
 
-    heard = Heard()
+    cursor = GossipCursor()
     (peer,) = members(1)
     for new in (499, 500, 200, 0):  # of the first 500 one was known
-        news = perform(news_from(peer, heard, here.knows), answer)
-        heard = news.heard
+        news = perform(fetch_missed(peer, cursor, here.knows), answer)
+        cursor = news.cursor
         here.add(news.lines)
         assert len(news.lines) == new
     assert numbers(here) == numbers(there)
     assert len(asked) == len(set(asked)) == 1199
     there.note(job(2000))
-    assert perform(news_from(peer, heard, here.knows), answer).lines == (encoded(job(2000)),)
+    assert perform(fetch_missed(peer, cursor, here.knows), answer).lines == (encoded(job(2000)),)
 
 
 def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Path) -> None:
@@ -313,11 +322,11 @@ def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Pa
         return there.told(ask.message)
 
     peers: Any = SimpleNamespace(member=ring[0], ask=ask)
-    hears = Hearsay(here, peers, lambda: [NodeSlots(member, 1) for member in ring])
+    gossip = Hearsay(here, peers, lambda: [NodeSlots(member, 1) for member in ring])
     pauses = []
     for _ in range(4):
-        hears.step()
-        pauses.append(hears.pause_s)
+        gossip.step()
+        pauses.append(gossip.pause_s)
     assert numbers(here) == [1]
     assert set(asked) == {member.address for member in ring[1:]}
     assert pauses == [NEWS_SOON_S, NEWS_SOON_S, NEWS_S, NEWS_S]

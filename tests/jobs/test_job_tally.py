@@ -1,4 +1,4 @@
-"""The sums of what tasks have counted and left out."""
+"""The sums of the counters and skipped records of tasks."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -61,11 +61,11 @@ def test_names_and_counts_have_bounds():
     job = JobTally()
     for task in range(COUNTERS_MAX):
         job.add("map", task, Tally(((f"c{task}", 1),)))
-    assert not job.too_much()
+    assert not job.counter_problem()
     job.add("map", COUNTERS_MAX, Tally((("more", 1),)))
-    assert "more than 100 counters" in job.too_much()
+    assert "more than 100 counters" in job.counter_problem()
     job = JobTally()
     job.add("map", 0, Tally((("x", COUNT_MAX),)))
-    assert not job.too_much()
+    assert not job.counter_problem()
     job.add("map", 1, Tally((("x", 1),)))
-    assert "'x' is too large" in job.too_much()
+    assert "'x' is too large" in job.counter_problem()

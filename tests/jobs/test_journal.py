@@ -8,9 +8,9 @@ from record_ring import GONE_AFTER_S, Clock, RecordRing
 
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.master.journal import (
-    BEARING_AFTER_S,
-    BEARING_AGAIN_S,
-    BORN_AT_A_TIME_MAX,
+    CREATE_SHARDS_AFTER_S,
+    CREATE_SHARDS_RETRY_S,
+    SHARDS_CREATED_AT_ONCE_MAX,
     Fenced,
     Journal,
 )
@@ -58,13 +58,13 @@ class Writer:
 
     def __getattr__(self, name):
         steps = getattr(self.journal, name)
-        return lambda *given: self._driver.finish(steps(*given))
+        return lambda *args: self._driver.finish(steps(*args))
 
 
 def master_of(ring, birth, spec, node, seen_epoch=0):
     writer = Writer(node.records, birth, node.me)
     writer.claim(seen_epoch)
-    writer.journal.expect(len(spec.splits), spec.partitions)
+    writer.journal.expect_tasks(len(spec.splits), spec.partitions)
     return writer, writer.clock
 
 
@@ -83,10 +83,10 @@ def test_a_short_job_writes_only_what_has_something_in_it(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     journal.write(of_shards(1, "maps/0"))
-    clock.now += BEARING_AFTER_S / 2
+    clock.now += CREATE_SHARDS_AFTER_S / 2
     journal.renew()
     assert written(ring, birth, spec) == ["maps/0"]
-    clock.now += BEARING_AFTER_S
+    clock.now += CREATE_SHARDS_AFTER_S
     end = JobEnd(Progress("done"))
     journal.write(Commit(2, (), None, end, ()))
     assert written(ring, birth, spec) == ["maps/0"]
@@ -95,11 +95,11 @@ def test_a_short_job_writes_only_what_has_something_in_it(ring):
 def test_a_longer_one_has_all_shards_written_a_few_at_a_time(ring):
     birth, spec = spec_of(ring, splits=20 * 252, partitions=PARTITIONS)
     every = [*labels(len(spec.splits), PARTITIONS, PARTITIONS)]
-    assert len(every) > BORN_AT_A_TIME_MAX + 2
+    assert len(every) > SHARDS_CREATED_AT_ONCE_MAX + 2
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
-    clock.now += BEARING_AFTER_S
+    clock.now += CREATE_SHARDS_AFTER_S
     journal.renew()
-    assert written(ring, birth, spec) == every[:BORN_AT_A_TIME_MAX]
+    assert written(ring, birth, spec) == every[:SHARDS_CREATED_AT_ONCE_MAX]
     journal.write(of_shards(1, "maps/1"))  # a master that is busy writing does not renew
     assert written(ring, birth, spec) == every
 
@@ -113,10 +113,10 @@ def test_how_the_reduce_tasks_are_cut_outlives_masters(ring):
     assert second.read_ledger(len(spec.splits), spec.partitions).cuts == (PARTITIONS,)
 
 
-def test_a_job_outlives_all_members_that_its_records_were_born_with(ring):
+def test_a_job_outlives_all_members_that_its_records_were_created_on(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
-    clock.now += BEARING_AFTER_S
+    clock.now += CREATE_SHARDS_AFTER_S
     journal.renew()
     for number in range(6, 11):
         ring.add(number)
@@ -129,18 +129,18 @@ def test_a_job_outlives_all_members_that_its_records_were_born_with(ring):
     assert set(written(ring, birth, spec)) >= {"maps/2", "finals/2"}
 
 
-def test_to_be_born_again_changes_nothing_and_a_later_master_fences_it(ring):
+def test_creating_a_shard_again_changes_nothing_and_a_later_master_fences_it(ring):
     birth, spec = spec_of(ring)
     first, clock = master_of(ring, birth, spec, ring.nodes[0])
     batch = of_shards(1, "maps/0")
     shard = Shard(troubles=())
     first.write(msgspec.structs.replace(batch, shards=(("maps/0", shard),)))
     before = ring.client.read(birth.record("maps/0"))
-    clock.now += BEARING_AFTER_S
+    clock.now += CREATE_SHARDS_AFTER_S
     first.renew()
     assert ring.client.read(birth.record("maps/0")) == before
     later, later_clock = master_of(ring, birth, spec, ring.nodes[1], seen_epoch=1)
-    later_clock.now += BEARING_AFTER_S
+    later_clock.now += CREATE_SHARDS_AFTER_S
     later.renew()
     assert Lease.decode(ring.client.read(birth.record("finals/0")).value).epoch == 2
     with pytest.raises(Fenced):
@@ -166,14 +166,14 @@ def test_a_shard_that_cannot_be_written_does_not_keep_the_job_waiting(ring):
     journal = Writer(records, birth, ring.nodes[0].me)
     clock = journal.clock
     journal.claim(0)
-    journal.journal.expect(len(spec.splits), spec.partitions)
-    clock.now += BEARING_AFTER_S
+    journal.journal.expect_tasks(len(spec.splits), spec.partitions)
+    clock.now += CREATE_SHARDS_AFTER_S
     journal.write(of_shards(1, "maps/0"))
     assert written(ring, birth, spec) == ["maps/0"]
     records.name = ""
     journal.renew()
     assert written(ring, birth, spec) == ["maps/0"], "it is not tried again at once"
-    clock.now += BEARING_AGAIN_S
+    clock.now += CREATE_SHARDS_RETRY_S
     journal.renew()
     assert len(written(ring, birth, spec)) == 6
 
@@ -182,7 +182,7 @@ def test_a_renewed_lease_is_written_so_that_watchers_see_it(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     before = ring.client.read(birth.record())
-    clock.now += BEARING_AFTER_S / 2
+    clock.now += CREATE_SHARDS_AFTER_S / 2
     journal.renew()
     after = ring.client.read(birth.record())
     assert after.version == before.version + 1
@@ -199,7 +199,7 @@ def test_a_job_whose_master_resigns_can_be_taken_over_at_once(ring):
     assert (lease.epoch, lease.master, lease.lease_s) == (1, None, 0.0)
 
 
-def test_threads_take_turns_with_a_journal(ring):
+def test_one_thread_at_a_time_uses_a_journal(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     first, second = journal.journal.write(of_shards(1, "maps/0")), journal.journal.resign()

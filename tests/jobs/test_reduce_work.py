@@ -1,4 +1,4 @@
-"""What a reduce task is told of its sources: little for each, and all of it."""
+"""A reduce task's list of sources is compact and complete."""
 
 import msgspec
 import pytest
@@ -56,6 +56,6 @@ def test_the_outputs_of_a_hundred_thousand_map_tasks_fit_a_message():
     order = StartAttempt(attempt, 1, nodes[0], Functions(b"", None, b""), work, 60.0, False)
     data = encode_request(Request("cluster", Member(nodes[0], 1), OrderAttempts((order,))))
     assert len(data) < 0.75 * MESSAGE_BYTES_MAX
-    told = decode_request(data).body
-    assert isinstance(told, OrderAttempts)
-    assert told.orders == (order,)
+    message = decode_request(data).body
+    assert isinstance(message, OrderAttempts)
+    assert message.orders == (order,)

@@ -106,14 +106,14 @@ class TwoNodes:
 
 @pytest.fixture
 def nodes_at(tmp_path):
-    made = []
+    created = []
 
     def make(host="127.0.0.1", my_host="127.0.0.1"):
-        made.append(TwoNodes(tmp_path, host, my_host))
-        return made[-1]
+        created.append(TwoNodes(tmp_path, host, my_host))
+        return created[-1]
 
     yield make
-    for nodes in made:
+    for nodes in created:
         nodes.close()
 
 
@@ -121,9 +121,9 @@ def expected(sources):
     return [content(source.name, OFFSET + source.length_bytes + 3)[OFFSET:-3] for source in sources]
 
 
-def contents(found):
+def contents(result):
     came = []
-    for path, at, size in found:
+    for path, at, size in result:
         with open(path, "rb") as file:
             came.append(os.pread(file.fileno(), size, at))
     return came
@@ -132,20 +132,20 @@ def contents(found):
 def test_large_ones_are_read_where_they_lie_and_the_others_are_asked_for(nodes_at):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE), nodes.keep(1, 10), nodes.keep(2, LARGE), nodes.keep(3, 0)]
-    found = nodes.fetch(sources)
-    assert contents(found) == expected(sources)
+    result = nodes.fetch(sources)
+    assert contents(result) == expected(sources)
     assert nodes.asked == [GetFiles, GetRanges]
     theirs = [nodes.store.path_of(sources[n].name).stat().st_ino for n in (0, 2)]
-    assert [found[n].path.stat().st_ino for n in (0, 2)] == theirs
+    assert [result[n].path.stat().st_ino for n in (0, 2)] == theirs
 
 
 def test_a_fetched_output_stays_readable_after_its_node_deletes_it(nodes_at):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE)]
-    found = nodes.fetch(sources)
+    result = nodes.fetch(sources)
     nodes.store.delete_prefix("job/")
     nodes.store.close()
-    assert contents(found) == expected(sources)
+    assert contents(result) == expected(sources)
 
 
 @pytest.mark.parametrize("hosts", [("10.0.0.1", "127.0.0.1"), ("127.0.0.1", "10.0.0.2")])
@@ -192,8 +192,8 @@ def test_a_file_that_is_not_what_was_meant_is_not_read(nodes_at, wrong):
         )
 
     nodes.twist = twist
-    found = nodes.fetch(sources)
-    assert contents(found) == expected(sources)
+    result = nodes.fetch(sources)
+    assert contents(result) == expected(sources)
     assert [path.name for path in (nodes.folder / "attempt").iterdir()] == ["sources"]
 
 
@@ -207,7 +207,7 @@ def test_a_file_of_another_user_is_not_read(nodes_at, monkeypatch):
 
 
 @pytest.mark.parametrize("reply", [FilePlaces(()), No("not here")])
-def test_a_node_that_does_not_say_is_asked_for_the_bytes(nodes_at, reply):
+def test_a_node_that_names_no_files_is_asked_for_the_bytes(nodes_at, reply):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE), nodes.keep(1, LARGE)]
     nodes.twist = lambda request, right: reply if isinstance(request, GetFiles) else right

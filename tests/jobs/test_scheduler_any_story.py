@@ -61,7 +61,7 @@ class AnyStory(RuleBasedStateMachine):
         self.cluster = FakeCluster(scheduler_of(spec))
         self.cluster.mixed = sums
         self.lives = 1
-        self.told = []
+        self.events = []
         self.cluster.join(*(member(port) for port in sorted(ports)), slots=slots)
         if splits > 1 and (ports & readers or not files):
             self.cluster.settle(begin_in)
@@ -94,13 +94,13 @@ class AnyStory(RuleBasedStateMachine):
         arriving = self.one(self.cluster.events, number)
         if not repeat:
             self.cluster.events.remove(arriving)
-        self.told.append(arriving)
+        self.events.append(arriving)
         self.cluster.feed(arriving)
 
-    @precondition(lambda self: self.told)
+    @precondition(lambda self: self.events)
     @rule(number=pick)
     def an_old_event_arrives_again(self, number):
-        self.cluster.feed(self.one(self.told, number))
+        self.cluster.feed(self.one(self.events, number))
 
     @precondition(lambda self: self.cluster.events)
     @rule(number=pick)
@@ -239,7 +239,7 @@ class AnyStory(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.nodes)
     @rule(number=pick)
-    def a_sign_of_life(self, number):
+    def a_heartbeat(self, number):
         self.send(self.cluster.sign_of(self.one(self.cluster.nodes, number)))
 
     @rule(seconds=st.floats(0, 6), signs=st.booleans())
@@ -262,7 +262,7 @@ class AnyStory(RuleBasedStateMachine):
         event(f"{self.cluster.backups} backups")
         if self.cluster.ending.failure is None and self.cluster.scheduler.spec.splits:
             self.cluster.check_result()
-        for old in self.told:
+        for old in self.events:
             self.cluster.feed(old)  # nothing is done any more: the watch would object
 
 

@@ -40,10 +40,10 @@ def steps_of(call):
 def end_of(start):
     work = start.work
     if isinstance(work, MapWork):
-        made = MapOutput(f"{start.attempt.task}", (1,) * work.partitions, Counts(1, 1))
+        output = MapOutput(f"{start.attempt.task}", (1,) * work.partitions, Counts(1, 1))
     else:
-        made = ReduceOutput(OutputPart(1, b"", None), Counts())
-    return AttemptEnded(start.attempt, start.attempt.epoch, start.node, made)
+        output = ReduceOutput(OutputPart(1, b"", None), Counts())
+    return AttemptEnded(start.attempt, start.attempt.epoch, start.node, output)
 
 
 def steps_of_median_map_end(tasks):
@@ -63,7 +63,7 @@ def test_the_end_of_a_map_task_costs_the_same_in_a_large_job():
     assert steps_of_median_map_end(20_000) <= steps_of_median_map_end(500) * 1.2
 
 
-def steps_of_a_sign_of_life(nodes):
+def steps_of_a_heartbeat(nodes):
     """Of a job that leaves most of them idle."""
     scheduler = scheduler_of(job(*map(items, range(8))))
     listed = tuple(NodeSlots(member(port), 4) for port in range(1, nodes + 1))
@@ -73,8 +73,8 @@ def steps_of_a_sign_of_life(nodes):
     return steps
 
 
-def test_a_sign_of_life_costs_the_same_however_many_nodes_are_idle():
-    assert steps_of_a_sign_of_life(1000) <= steps_of_a_sign_of_life(10) * 1.2
+def test_a_heartbeat_costs_the_same_however_many_nodes_are_idle():
+    assert steps_of_a_heartbeat(1000) <= steps_of_a_heartbeat(10) * 1.2
 
 
 def test_twenty_thousand_tasks():

@@ -319,8 +319,8 @@ def test_a_report_from_another_node_than_was_asked_is_ignored():
     cluster.join(A, B, slots=1)
     cluster.take_all()
     (on_a,) = (attempt for at, attempt in cluster.running() if at == A)
-    made = MapOutput("x", sizes_of(0, cluster.scheduler.ledger.partitions), Counts())
-    assert cluster.feed(AttemptEnded(on_a, on_a.epoch, B, made)) == ()
+    output = MapOutput("x", sizes_of(0, cluster.scheduler.ledger.partitions), Counts())
+    assert cluster.feed(AttemptEnded(on_a, on_a.epoch, B, output)) == ()
     assert cluster.scheduler.ledger.maps_missing == 2
 
 
@@ -360,7 +360,7 @@ def test_an_error_of_user_code_fails_the_job_and_stops_the_rest():
     assert cluster.scheduler.progress(cluster.now_s).phase == "failed"
 
 
-def test_a_task_that_dies_is_tried_elsewhere_with_care():
+def test_a_task_that_dies_is_tried_elsewhere_with_tracing():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -383,7 +383,7 @@ def test_a_task_that_dies_on_the_only_node_is_tried_there_again():
     assert cluster.starts[0].attempt.task == 0
 
 
-def test_a_task_that_dies_every_time_fails_the_job_and_says_where_it_was_tried():
+def test_a_task_that_dies_every_time_fails_the_job_and_the_error_lists_its_nodes():
     cluster = of_items(2, attempts_max=3)
     cluster.join(A, B, C, slots=1)
     cluster.take_all()
@@ -467,8 +467,8 @@ def test_map_outputs_of_a_lost_node_are_made_again_in_the_reduce_phase():
     cluster.join(A, B)
     cluster.settle("reduce")
     before = cluster.scheduler.progress(cluster.now_s)
-    held = [index for index, task in enumerate(cluster.scheduler.ledger.maps) if task.winner]
-    on_b = [t for t in held if cluster.scheduler.ledger.maps[t].output.node == B]
+    on_node = [index for index, task in enumerate(cluster.scheduler.ledger.maps) if task.winner]
+    on_b = [t for t in on_node if cluster.scheduler.ledger.maps[t].output.node == B]
     count = len(cluster.all_starts)
     cluster.crash(B)
     again = [start.attempt for start in cluster.all_starts[count:]]
@@ -585,7 +585,7 @@ def test_a_reduce_task_that_cannot_fetch_twice_in_one_place_goes_elsewhere():
     cluster.check_result()
 
 
-def test_a_task_lost_too_often_ends_the_job_and_says_why():
+def test_a_task_lost_too_often_ends_the_job_with_the_reason():
     cluster = of_items(2, losses_max=4)
     for incarnation in range(1, 20):
         if cluster.ending is None:
@@ -730,7 +730,7 @@ def test_a_node_that_had_nothing_to_do_was_not_silent():
     assert not cluster.stops
 
 
-def test_a_pause_of_the_scheduler_itself_condemns_nobody():
+def test_a_pause_of_the_scheduler_itself_gives_up_no_node():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -762,7 +762,7 @@ def test_without_any_slot_the_job_fails_after_a_while(nodes):
     assert failure_of(cluster).kind == "NoNodeError"
 
 
-def test_without_any_node_the_input_is_not_blamed():
+def test_without_any_node_the_input_is_not_named_as_the_cause():
     cluster = cluster_of(lines(0), lines(1), readers=(A.address,))
     cluster.join(A)
     cluster.crash(A)
@@ -942,8 +942,8 @@ def test_too_many_counters_fail_the_job():
     partitions = cluster.scheduler.ledger.partitions
     for task in (0, 1):
         names = tuple((f"{task}.{number:03}", 1) for number in range(60))
-        made = MapOutput(f"{task}", sizes_of(task, partitions), Counts(), Tally(names))
-        cluster.end_one("map", task, made)
+        output = MapOutput(f"{task}", sizes_of(task, partitions), Counts(), Tally(names))
+        cluster.end_one("map", task, output)
     failure = failure_of(cluster)
     assert failure.kind == "CounterError"
     assert "more than 100 counters" in failure.message

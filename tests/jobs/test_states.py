@@ -1,3 +1,5 @@
+"""The state machines of jobs and tasks."""
+
 import pytest
 
 from map_reduce.jobs.scheduling.states import (

@@ -25,16 +25,16 @@ def attempts_of(timeline: Timeline) -> int:
     return sum(span.attempts for span in timeline.spans) + timeline.hidden
 
 
-def test_attempts_are_told_one_by_one_while_they_are_few() -> None:
+def test_attempts_are_shown_one_by_one_while_they_are_few() -> None:
     keeper = TimelineKeeper(10.0)
     keeper.ended(attempt(10.0), "map", 11.0)
     keeper.ended(attempt(11.0), "failed", 11.5)
-    told = keeper.told([attempt(10.0, slot=1)], 12.0)
-    assert [(lane.node, lane.slot) for lane in told.lanes] == [
+    timeline = keeper.snapshot([attempt(10.0, slot=1)], 12.0)
+    assert [(lane.node, lane.slot) for lane in timeline.lanes] == [
         (NODE.member.address, 0),
         (NODE.member.address, 1),
     ]
-    assert told.spans == (
+    assert timeline.spans == (
         Span(0, 0, 1000, 1000, 1, "map"),
         Span(0, 1000, 1500, 500, 1, "failed"),
         Span(1, 0, 2000, 2000, 1, "running"),
@@ -47,12 +47,12 @@ def test_many_short_attempts_become_few_spans_and_none_is_forgotten() -> None:
     for number in range(10_000):
         begun_s = number * 0.5
         keeper.ended(attempt(begun_s, number % 5), kinds[number % 4], begun_s + 0.4)
-    told = keeper.told([], 5000.0)
-    assert len(told.spans) <= 50
-    assert attempts_of(told) == 10_000
-    assert told.hidden == 2000  # those of the fifth slot
-    assert "failed" in {span.kind for span in told.spans}  # which others do not hide
-    assert sum(span.busy_ms for span in told.spans) == pytest.approx(8000 * 400, rel=0.01)
+    timeline = keeper.snapshot([], 5000.0)
+    assert len(timeline.spans) <= 50
+    assert attempts_of(timeline) == 10_000
+    assert timeline.hidden == 2000  # those of the fifth slot
+    assert "failed" in {span.kind for span in timeline.spans}  # which others do not hide
+    assert sum(span.busy_ms for span in timeline.spans) == pytest.approx(8000 * 400, rel=0.01)
 
 
 def test_a_long_attempt_stands_out_from_short_ones() -> None:
@@ -62,7 +62,7 @@ def test_a_long_attempt_stands_out_from_short_ones() -> None:
         took_s = 30.0 if number == 100 else 0.1
         keeper.ended(attempt(now_s), "map", now_s + took_s)
         now_s += took_s
-    longest = max(keeper.told([], now_s).spans, key=lambda span: span.busy_ms / span.attempts)
+    longest = max(keeper.snapshot([], now_s).spans, key=lambda span: span.busy_ms / span.attempts)
     assert (longest.attempts, longest.busy_ms) == (1, 30_000)
 
 
@@ -71,7 +71,7 @@ def test_marks_become_fewer_where_a_job_is_long() -> None:
     for tenths in range(10_000):
         if tenths / 10 >= keeper.next_mark_s:
             keeper.mark(tenths / 10, tenths, tenths, 0, 1)
-    marks = keeper.told([], 1000.0).marks
+    marks = keeper.snapshot([], 1000.0).marks
     assert 10 <= len(marks) <= 20
     assert marks[0].at_ms == 0
     assert marks[-1].at_ms > 800_000
@@ -82,11 +82,11 @@ def test_slots_of_a_job_are_used_one_after_another() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), member(2), slots=3)
     cluster.settle()
-    told = tasks_of(cluster.scheduler, cluster.now_s).timeline
-    assert {lane.slot for lane in told.lanes} == {0, 1, 2}
-    assert len(told.lanes) == 6
+    timeline = tasks_of(cluster.scheduler, cluster.now_s).timeline
+    assert {lane.slot for lane in timeline.lanes} == {0, 1, 2}
+    assert len(timeline.lanes) == 6
     for number in range(6):
-        spans = sorted(span[1:3] for span in map(tuple_of, told.spans) if span[0] == number)
+        spans = sorted(span[1:3] for span in map(tuple_of, timeline.spans) if span[0] == number)
         assert all(before[1] <= after[0] for before, after in pairwise(spans))
 
 
@@ -98,14 +98,14 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), slots=2)
     cluster.take_all()
-    told = tasks_of(cluster.scheduler, cluster.now_s + 1.0)
-    assert told.waits_for == "all slots are busy"
-    assert told.waiting + len(cluster.scheduler.attempts) == 40
-    assert {slow.why for slow in told.slow} <= {
+    timeline = tasks_of(cluster.scheduler, cluster.now_s + 1.0)
+    assert timeline.waits_for == "all slots are busy"
+    assert timeline.waiting + len(cluster.scheduler.attempts) == 40
+    assert {slow.why for slow in timeline.slow} <= {
         "runs",
         "waits on its node for a free slot",
     }
-    assert [slow.for_s for slow in told.slow if slow.why == "runs"] == [1.0, 1.0]
+    assert [slow.for_s for slow in timeline.slow if slow.why == "runs"] == [1.0, 1.0]
 
 
 def test_a_brief_one_is_small_and_forgets_no_attempt() -> None:
@@ -113,7 +113,7 @@ def test_a_brief_one_is_small_and_forgets_no_attempt() -> None:
     for number in range(3000):
         keeper.ended(attempt(number * 0.1, number % 150), "map", number * 0.1 + 5.0)
         keeper.mark(number * 0.1, number, number, 0, 1)
-    told = keeper.brief(305.0)
-    assert attempts_of(told) == 3000
-    assert told.marks[-1].records == 2999
-    assert len(msgspec.json.encode(told)) < 5000
+    timeline = keeper.brief(305.0)
+    assert attempts_of(timeline) == 3000
+    assert timeline.marks[-1].records == 2999
+    assert len(msgspec.json.encode(timeline)) < 5000

@@ -1,4 +1,4 @@
-"""What a watcher does about jobs, with a driver that carries out one thing after another."""
+"""The watcher of a node, with a driver that runs its steps one after another."""
 
 from __future__ import annotations
 
@@ -160,12 +160,12 @@ class World:
 def world(monkeypatch):
     """Every change of what is known of a job is made with the watcher's lock held."""
 
-    class Guarded(watcher._Watched):
+    class Guarded(watcher._WatchedJob):
         def __setattr__(self, name, value):
             assert world.watcher._lock.locked(), f"{name} is changed without the lock"
             super().__setattr__(name, value)
 
-    monkeypatch.setattr(watcher, "_Watched", Guarded)
+    monkeypatch.setattr(watcher, "_WatchedJob", Guarded)
     world = World()
     return world
 
@@ -200,7 +200,7 @@ def test_a_job_can_be_cancelled_as_soon_as_its_specification_is_here(world):
     assert world.watcher.cancel(JOB, "not wanted")
 
 
-def test_the_end_of_a_job_whose_master_told_nobody_is_in_the_history(world):
+def test_the_end_of_a_job_whose_master_announced_nothing_is_in_the_history(world):
     ended = JobState(None, JobEnd(Progress("done"), ended_at_s=time.time()))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
@@ -221,7 +221,7 @@ def test_a_job_is_deleted_everywhere_when_its_time_is_over(world):
     ended = JobState(None, JobEnd(Progress("done")))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
-    assert world.watcher.over_here(JOB)
+    assert world.watcher.has_ended(JOB)
     assert world.watcher.status(GetJob(JOB)).progress.phase == "done"
     world.now += TTL_S - 10
     world.rounds(5)

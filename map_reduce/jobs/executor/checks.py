@@ -146,13 +146,13 @@ class FunctionChecker:
             self._fetcher.forget_job(order.attempt.job_id)
 
         try:
-            wrote = partial(self._print, order)
+            wrote = partial(self._keep_printed, order)
             local = yield from self._fetcher.fetch(order)
             self._pool.submit(Assignment(order, local, ended, wrote=wrote))
         except Exception as error:  # noqa: BLE001  # a client waits for the answer
             ended(fetch_failure(self._me.member.address, order, error), None)
 
-    def _print(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
+    def _keep_printed(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
         """Keep only the lines from loading: the job's tasks will print the others again."""
         job_id = names.checked_job(order.attempt.job_id)
         self._printed.add(job_id, [line for line in lines if line.phase == "load"])

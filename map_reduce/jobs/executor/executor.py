@@ -128,7 +128,7 @@ class Attempts:
             attempts_max=settings.attempts_max,
             give_up_s=settings.give_up_s,
             is_over=masters.is_over,
-            holds=outputs.has,
+            has_output=outputs.has,
             slots=pool.slots,
         )
         self._reporter = MasterReporter(
@@ -210,7 +210,7 @@ class Attempts:
 
     def _is_wanted(self, order: StartAttempt) -> bool:
         with self._lock:
-            return self._state.wants(order)
+            return self._state.is_wanted(order)
 
     def _local_input(self, order: StartAttempt) -> LocalInput | None:
         """The input of an attempt, or None if something has to be fetched."""

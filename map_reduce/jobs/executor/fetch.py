@@ -87,10 +87,10 @@ class Fetcher:
     ) -> None:
         self._shuffles = shuffles
         self._blocks = blocks
-        self._shuffling = Shuffling(peers, store, links, wanted, now_s)
+        self._shuffle = Shuffling(peers, store, links, wanted, now_s)
         self._scratch = scratch
-        self._made: set[AttemptId] = set()  # attempts that have a folder
-        self._jobs: set[str] = set()  # jobs and checks that have one
+        self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
+        self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
 
     def _job_folder(self, job_id: str) -> Path:
         """The folder for everything that is fetched for a job or a check. It belongs to this node
@@ -102,8 +102,8 @@ class Fetcher:
 
     def forget(self, attempt: AttemptId) -> None:
         """Delete what was fetched for this attempt alone."""
-        if attempt in self._made:
-            self._made.discard(attempt)
+        if attempt in self._attempts_with_folder:
+            self._attempts_with_folder.discard(attempt)
             folder = self.folder(attempt)
             try:
                 os.unlink(folder / SOURCES)
@@ -112,25 +112,27 @@ class Fetcher:
                 remove(folder)
 
     def stop(self, attempt: AttemptId) -> None:
-        self._shuffling.stop(lambda one: one == attempt)
+        self._shuffle.stop(lambda other: other == attempt)
 
     def close(self) -> None:
         """Stop fetching map outputs, and refuse all later requests."""
-        self._shuffling.close()
+        self._shuffle.close()
 
     def forget_job(self, job_id: str) -> None:
         """Stop fetching a job's map outputs, and delete all that was fetched for the job or
         check."""
-        self._shuffling.stop(lambda attempt: attempt.job_id == job_id)
-        for attempt in [attempt for attempt in tuple(self._made) if attempt.job_id == job_id]:
-            self._made.discard(attempt)
-        if job_id in self._jobs:
-            self._jobs.discard(job_id)
+        self._shuffle.stop(lambda attempt: attempt.job_id == job_id)
+        for attempt in [
+            attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
+        ]:
+            self._attempts_with_folder.discard(attempt)
+        if job_id in self._jobs_with_folder:
+            self._jobs_with_folder.discard(job_id)
             remove(self._job_folder(job_id))
 
     def _make_folder(self, order: StartAttempt) -> Path:
-        self._made.add(order.attempt)
-        self._jobs.add(order.attempt.job_id)
+        self._attempts_with_folder.add(order.attempt)
+        self._jobs_with_folder.add(order.attempt.job_id)
         folder = self.folder(order.attempt)
         folder.mkdir(parents=True, exist_ok=True)
         return folder
@@ -155,7 +157,7 @@ class Fetcher:
         if isinstance(work, ReduceWork):
             if not self._shuffles:
                 return LocalInput(functions)
-            sources = self._shuffling.fetch(order, work, lambda: self._make_folder(order))
+            sources = self._shuffle.fetch(order, work, lambda: self._make_folder(order))
             return LocalInput(functions, None, sources)
         if isinstance(work, CheckWork):
             return LocalInput(functions)
@@ -184,13 +186,13 @@ class Fetcher:
 
     def _fetch_splits(self, order: StartAttempt, work: SampleWork) -> tuple[LocalSource, ...]:
         """Fetch the blocks of splits. Returns a file for each, with no path if it has no block."""
-        found = []
+        sources = []
         for number, split in enumerate(work.splits):
             path = Path()
             if (block := block_of(split)) is not None:
                 path = self._blocks.fetch(block, self._make_folder(order) / f"split-{number}")
-            found.append(LocalSource(path, 0, 0))
-        return tuple(found)
+            sources.append(LocalSource(path, 0, 0))
+        return tuple(sources)
 
 
 def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:

@@ -15,7 +15,7 @@ On a fast link 1 MiB is right: the fixed cost of a request, a quarter of a milli
 link's latency, does not matter then, and several requests keep the link busy while others are
 read and written. On a slow link, a request that misses the deadline of 10 s makes the node seem
 unreachable and its map outputs lost, so the job would repeat finished work over and over. There,
-one request keeps the link busy, and more only delay one another and the signs of life.
+one request keeps the link busy, and more only delay one another and the heartbeats.
 
 So the first request to a node is for ``BYTES_MIN``, one at a time. After a quick answer the next
 is for twice as much, up to ``BYTES_MAX``, and after a slow one for half. There are several at a
@@ -38,7 +38,7 @@ BYTES_MIN = 64 << 10
 BYTES_MAX = PIECE_BYTES
 
 
-UNDER_WAY_MAX = 3
+IN_FLIGHT_MAX = 3
 """Requests at a time to a node that is not slow: one that is answered, one that arrives, and one
 that is written to disk."""
 
@@ -46,7 +46,7 @@ that is written to disk."""
 SLOW_S = 1.5
 
 
-QUICK_S = SLOW_S / UNDER_WAY_MAX
+QUICK_S = SLOW_S / IN_FLIGHT_MAX
 """A faster answer leaves time for a request twice as large, or for two more at a time."""
 
 
@@ -62,14 +62,14 @@ class FetchWindow:
 
     Attributes:
         bytes_max: the size of the next request.
-        under_way_max: how many requests can be under way.
+        in_flight_max: how many requests can be under way.
     """
 
     def __init__(self) -> None:
         self.bytes_max = BYTES_MIN
-        self.under_way_max = 1
+        self.in_flight_max = 1
 
-    def took(self, length_bytes: int, seconds: float) -> None:
+    def note_answer(self, length_bytes: int, seconds: float) -> None:
         """Note how long the answer to a request has taken.
 
         Several requests are under way at a time, and all can be slow at once. So each answer is
@@ -77,16 +77,16 @@ class FetchWindow:
         """
         if seconds > SLOW_S:
             self.bytes_max = max(BYTES_MIN, min(self.bytes_max, length_bytes // 2))
-            self.under_way_max = 1
+            self.in_flight_max = 1
         elif seconds < QUICK_S:
             self.bytes_max = min(BYTES_MAX, max(self.bytes_max, 2 * length_bytes))
             if seconds * BYTES_MAX < QUICK_S * max(length_bytes, BYTES_MIN):
-                self.under_way_max = UNDER_WAY_MAX
+                self.in_flight_max = IN_FLIGHT_MAX
 
     def failed(self, length_bytes: int) -> bool:
         """Note that a request got no answer. Returns whether to repeat it with a smaller size."""
         self.bytes_max = BYTES_MIN
-        self.under_way_max = 1
+        self.in_flight_max = 1
         return length_bytes > BYTES_MIN
 
 

@@ -16,7 +16,7 @@ THREADS_MAX = 12
 """The number of requests under way in all. Each holds one reply in memory."""
 
 
-PACES_KEPT_MAX = 1024
+WINDOWS_KEPT_MAX = 1024
 
 
 class Links:
@@ -25,9 +25,9 @@ class Links:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._paces: dict[Address, FetchWindow] = {}
+        self._windows: dict[Address, FetchWindow] = {}
         self._lanes = Lanes(
-            "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._under_way_max
+            "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._in_flight_max
         )
 
     def run(self, node: Address, call: LaneCall) -> None:
@@ -41,30 +41,30 @@ class Links:
     def bytes_max(self, node: Address) -> int:
         """How many bytes to request from the node at a time."""
         with self._lock:
-            return self._pace(node).bytes_max
+            return self._window(node).bytes_max
 
-    def took(self, node: Address, length_bytes: int, seconds: float) -> None:
+    def note_answer(self, node: Address, length_bytes: int, seconds: float) -> None:
         """Note how long the answer to a request has taken."""
         with self._lock:
-            self._pace(node).took(length_bytes, seconds)
+            self._window(node).note_answer(length_bytes, seconds)
 
     def failed(self, node: Address, length_bytes: int) -> bool:
         """Note that a request got no answer. Returns whether to repeat it with a smaller size."""
         with self._lock:
-            return self._pace(node).failed(length_bytes)
+            return self._window(node).failed(length_bytes)
 
     def close(self) -> None:
         """Drop waiting calls, and return when the running ones have ended."""
         self._lanes.close()
 
-    def _under_way_max(self, node: Address) -> int:
+    def _in_flight_max(self, node: Address) -> int:
         with self._lock:
-            return self._pace(node).under_way_max
+            return self._window(node).in_flight_max
 
-    def _pace(self, node: Address) -> FetchWindow:
-        pace = self._paces.get(node)
-        if pace is None:
-            if len(self._paces) >= PACES_KEPT_MAX:
-                del self._paces[next(iter(self._paces))]
-            pace = self._paces[node] = FetchWindow()
-        return pace
+    def _window(self, node: Address) -> FetchWindow:
+        window = self._windows.get(node)
+        if window is None:
+            if len(self._windows) >= WINDOWS_KEPT_MAX:
+                del self._windows[next(iter(self._windows))]
+            window = self._windows[node] = FetchWindow()
+        return window

@@ -95,7 +95,7 @@ class TaskOutputs:
             self._jobs.move_to_end(job_id)
             self._size_bytes -= job.size_bytes
             for line in lines:
-                job.add(_cut(line))
+                job.add(_truncate(line))
             self._size_bytes += job.size_bytes
             while self._size_bytes > JOBS_BYTES_MAX:
                 self._size_bytes -= self._jobs.popitem(last=False)[1].size_bytes
@@ -106,11 +106,11 @@ class TaskOutputs:
         """For the jobs with the latest output: the job's last lines, and how many it has printed in
         all."""
         with self._lock:
-            found: list[tuple[str, Sequence[WrittenLine], int]] = []
+            jobs: list[tuple[str, Sequence[WrittenLine], int]] = []
             for job_id in islice(reversed(self._jobs), jobs_max):
                 job = self._jobs[job_id]
-                found.append((job_id, [*job.first, *job.latest][-lines_max:], job.count))
-            return found
+                jobs.append((job_id, [*job.first, *job.latest][-lines_max:], job.count))
+            return jobs
 
     def told(self, message: GetOutput) -> TaskOutput:
         """The lines that the message asks for."""
@@ -123,7 +123,7 @@ def _size_of(line: WrittenLine) -> int:
     return LINE_BYTES + len(line.text)
 
 
-def _cut(line: WrittenLine) -> WrittenLine:
+def _truncate(line: WrittenLine) -> WrittenLine:
     if line.raw:
         line = msgspec.structs.replace(line, raw=b"")
     more = len(line.text) - LINE_CHARACTERS_MAX

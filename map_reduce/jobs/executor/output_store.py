@@ -24,14 +24,14 @@ from map_reduce.messages import (
 from map_reduce.ring.lookup import CHOICES
 from map_reduce.workers.protocol import Made
 
-LISTED_BYTES_MAX = 8 << 10
+INLINE_RESULT_BYTES_MAX = 8 << 10
 """Larger outputs of reduce tasks are stored as blocks, because inline outputs go into the job's
 ledger, which is always sent as a whole."""
 
 
 def is_inline(outcome: ReduceOutput) -> bool:
     """Whether the result goes into the ledger, and not into a block that other nodes keep."""
-    return len(outcome.part.inline) <= LISTED_BYTES_MAX
+    return len(outcome.part.inline) <= INLINE_RESULT_BYTES_MAX
 
 
 class OutputStore:

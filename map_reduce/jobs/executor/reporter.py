@@ -96,17 +96,17 @@ class MasterReporter:
         self._end_job = end_job
 
     def report_rest(self, order: StartAttempt, rest: Rest) -> None:
-        """Tell the master that an attempt gives input records back, for other attempts."""
+        """Report that an attempt gives input records back, for other attempts."""
         with self._lock:
-            self._state.gave_back(order, rest)
+            self._state.note_rest(order, rest)
         self._send_rests([order])
 
     def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
-        """Tell masters what attempts gave back. If a master does not accept it, it is sent again
-        with the signs of life and with the attempt's end."""
+        """Report the input records that attempts gave back. A report that is refused is sent again
+        with the heartbeats and with the attempt's end."""
         for order in orders:
             with self._lock:
-                report = self._state.rest_of(order, self._me.member)
+                report = self._state.rest_report(order, self._me.member)
             if report is not None and not self._post.has(*report):
                 master, message = report
                 answered = partial(self._on_rest_answer, message)
@@ -116,11 +116,11 @@ class MasterReporter:
     def _on_rest_answer(self, message: GivenBack, answer: Answer | ClusterError) -> None:
         if isinstance(answer, Done):
             with self._lock:
-                self._state.told(message)
+                self._state.rest_reported(message)
 
     def report_ends(self, orders: Iterable[StartAttempt]) -> None:
-        """Tell masters that attempts have ended. If a master does not accept a report, it is sent
-        again with the signs of life."""
+        """Report that attempts have ended. If a master does not accept a report, it is sent
+        again with the heartbeats."""
         for order in orders:
             with self._lock:
                 report = self._state.report(order, self._me.member)
@@ -143,7 +143,7 @@ class MasterReporter:
             log.info("%s could not be reported yet: %s", attempt, answer)
 
     def invite(self, *, again: bool = False) -> None:
-        """Tell refused masters that there is room. A master that misses this asks again later."""
+        """Invite refused masters if there is room. A master that misses this asks again later."""
         with self._lock:
             invitations = self._state.invitations(self._me.member, again=again)
         for master, message in invitations:
@@ -160,15 +160,15 @@ class MasterReporter:
         with self._lock:
             orders = list(self._state.orders.values())
             masters = self._state.masters()
-            due = self._state.signs_due()
+            due = self._state.heartbeats_due()
             unreported = [o for o in orders if o.attempt in self._state.unreported]
-            untold = [o for o in orders if o.attempt in self._state.untold]
+            with_rests = [o for o in orders if o.attempt in self._state.unreported_rests]
         self.report_ends(
             order
             for order in unreported
             if not self._post.has(masters[order.attempt.job_id], order.attempt)
         )
-        self._send_rests(untold)
+        self._send_rests(with_rests)
         self.invite(again=True)
         silent: set[Address] = set()  # wait for each master only once in a round
         by_job: dict[str, list[Running]] = {}
@@ -198,17 +198,17 @@ class MasterReporter:
             yield from self._look_up_master(job_id, f"{master} does not know the job")
         else:
             with self._lock:
-                self._state.heard_of(job_id)
+                self._state.note_answer(job_id)
         return True
 
     def _look_up_master(self, job_id: str, problem: str) -> Steps[None]:
         """Ask the watchers for the current master of a job. Give up after a long silence."""
         with self._lock:
-            if not self._state.inquires(job_id):
+            if not self._state.is_lookup_due(job_id):
                 return
         known = yield from self._find_master(job_id)
         with self._lock:
-            given_up = self._state.learnt(job_id, known)
+            given_up = self._state.note_lookup(job_id, known)
         if given_up:
             if known is None:
                 log.warning("job %s has no master any more: %s", job_id, problem)

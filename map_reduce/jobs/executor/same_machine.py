@@ -38,41 +38,42 @@ def sources_on_this_machine(
     """
     if not peers.member.address.is_loopback:
         return {}
-    of_node: dict[int, list[int]] = {}
+    by_node: dict[int, list[int]] = {}
     for number in numbers:
         place, _, _, length_bytes = work.rows[number]
         if length_bytes >= FILE_BYTES_MIN and work.nodes[place].is_loopback:
-            of_node.setdefault(place, []).append(number)
-    found: dict[int, LocalSource] = {}
-    for place, asked in of_node.items():
-        for begin in range(0, len(asked), RANGES_MAX):
-            some = asked[begin : begin + RANGES_MAX]
-            message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in some))
+            by_node.setdefault(place, []).append(number)
+    linked: dict[int, LocalSource] = {}
+    for place, wanted in by_node.items():
+        for begin in range(0, len(wanted), RANGES_MAX):
+            batch = wanted[begin : begin + RANGES_MAX]
+            message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in batch))
             try:
                 files = peers.request(work.nodes[place], message, FilePlaces).files
-            except ClusterError:  # its bytes are requested instead, with more patience
+            except ClusterError:  # its bytes are requested instead, with a longer timeout
                 break
-            for number, file in zip(some, files, strict=False):
+            for number, file in zip(batch, files, strict=False):
                 _, _, offset, length_bytes = work.rows[number]
                 if not file.path or offset + length_bytes > file.size_bytes:
                     continue
                 name = make_folder() / f"source-{number}"
                 if _is_linked(file, name):
-                    found[number] = LocalSource(name, offset, length_bytes)
-    return found
+                    linked[number] = LocalSource(name, offset, length_bytes)
+    return linked
 
 
 def _is_linked(file: FilePlace, name: Path) -> bool:
     """Make ``name`` a hard link to the file. Returns whether it is the expected file."""
     try:
         os.link(file.path, name, follow_symlinks=False)
-        got = os.lstat(name)
+        link_stat = os.lstat(name)
     except (OSError, ValueError):  # ValueError: no file can have this name
         return False
     if (
-        stat.S_ISREG(got.st_mode)
-        and got.st_uid == os.getuid()
-        and (got.st_dev, got.st_ino, got.st_size) == (file.device, file.inode, file.size_bytes)
+        stat.S_ISREG(link_stat.st_mode)
+        and link_stat.st_uid == os.getuid()
+        and (link_stat.st_dev, link_stat.st_ino, link_stat.st_size)
+        == (file.device, file.inode, file.size_bytes)
     ):
         return True
     name.unlink()

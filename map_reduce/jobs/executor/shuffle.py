@@ -34,7 +34,7 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.jobs.executor.fetch_window import UNDER_WAY_MAX, timeout_s
+from map_reduce.jobs.executor.fetch_window import IN_FLIGHT_MAX, timeout_s
 from map_reduce.jobs.executor.links import Links
 from map_reduce.jobs.executor.same_machine import sources_on_this_machine
 from map_reduce.jobs.executor.shuffle_plan import FetchPlan, FetchRequest
@@ -50,12 +50,12 @@ SOURCES = "sources"
 class LostSource(MapReduceError):
     """A map output cannot be fetched from the node that should have it."""
 
-    def __init__(self, source: Source, why: MapReduceError) -> None:
-        super().__init__(str(why))
+    def __init__(self, source: Source, cause: MapReduceError) -> None:
+        super().__init__(str(cause))
         self.source = source
 
 
-class _Silent(LostSource):
+class _SilentSource(LostSource):
     """A map output cannot be fetched because its node has not answered for long."""
 
 
@@ -82,7 +82,7 @@ class Shuffling:
         self._wanted = wanted
         self._now_s = now_s
         self._lock = threading.Lock()
-        self._under_way: set[_Haul] = set()
+        self._fetches: set[_ShuffleFetch] = set()
         self._closed = False
 
     def fetch(
@@ -99,7 +99,7 @@ class Shuffling:
             Refused: the attempt is no longer wanted.
             OSError: the file cannot be written.
         """
-        found: dict[int, LocalSource] = {}
+        local: dict[int, LocalSource] = {}
         small: dict[int, bytes] = {}
         elsewhere: list[int] = []
         for number, source in enumerate(work.sources):
@@ -108,79 +108,79 @@ class Shuffling:
             elif (data := self._store.bytes_of(source.name)) is not None:
                 small[number] = data[source.offset : source.offset + source.length_bytes]
                 if len(small[number]) < source.length_bytes:
-                    raise LostSource(source, _not_here(source))
+                    raise LostSource(source, _missing_block(source))
             elif (path := self._store.path_of(source.name)) is not None:
-                found[number] = LocalSource(path, source.offset, source.length_bytes)
+                local[number] = LocalSource(path, source.offset, source.length_bytes)
             else:
-                raise LostSource(source, _not_here(source))
-        found |= sources_on_this_machine(self._peers, work, elsewhere, make_folder)
-        elsewhere = [number for number in elsewhere if number not in found]
+                raise LostSource(source, _missing_block(source))
+        local |= sources_on_this_machine(self._peers, work, elsewhere, make_folder)
+        elsewhere = [number for number in elsewhere if number not in local]
         if small or elsewhere:
             path, at = make_folder() / SOURCES, 0
             with open(path, "wb") as file:  # buffered, so that a short write raises an error
                 for number, data in small.items():
                     file.write(data)
-                    found[number] = LocalSource(path, at, len(data))
+                    local[number] = LocalSource(path, at, len(data))
                     at += len(data)
             plan = FetchPlan(work, elsewhere, self._peers.member.address, at)
-            self._carry_out(_Haul(order, plan, path, self._now_s()))
+            self._fetch_remote(_ShuffleFetch(order, plan, path, self._now_s()))
             for number, at in plan.places.items():
-                found[number] = LocalSource(path, at, work.rows[number][3])
-        return tuple(found[number] for number in range(len(work.rows)))
+                local[number] = LocalSource(path, at, work.rows[number][3])
+        return tuple(local[number] for number in range(len(work.rows)))
 
-    def stop(self, concerns: Callable[[AttemptId], bool]) -> None:
+    def stop(self, is_selected: Callable[[AttemptId], bool]) -> None:
         """Stop fetching for some attempts, which are no longer wanted."""
         with self._lock:
-            stopped = [haul for haul in self._under_way if concerns(haul.order.attempt)]
-        for haul in stopped:
-            haul.fail(Refused("the attempt was cancelled"))
+            stopped = [fetch for fetch in self._fetches if is_selected(fetch.order.attempt)]
+        for fetch in stopped:
+            fetch.fail(Refused("the attempt was cancelled"))
 
     def close(self) -> None:
         """Stop all fetching and refuse later requests. Does not wait for requests under way."""
         self._closed = True
         self.stop(lambda attempt: True)
 
-    def _carry_out(self, haul: _Haul) -> None:
-        plan = haul.plan
+    def _fetch_remote(self, fetch: _ShuffleFetch) -> None:
+        plan = fetch.plan
         if not plan.left_bytes:
             return
         with self._lock:
             closed = self._closed
-            self._under_way.add(haul)
+            self._fetches.add(fetch)
         try:
-            if closed or not self._wanted(haul.order):  # from here on stop() finds it
+            if closed or not self._wanted(fetch.order):  # from here on stop() finds it
                 raise Refused("the attempt was cancelled")
             for node in plan.nodes:
-                places = min(UNDER_WAY_MAX, plan.runs(node, self._links.bytes_max(node)))
+                places = min(IN_FLIGHT_MAX, plan.runs(node, self._links.bytes_max(node)))
                 for _ in range(places):
-                    self._links.run(node, partial(self._step, haul, node))
-            haul.wait()
+                    self._links.run(node, partial(self._fetch_run, fetch, node))
+            fetch.wait()
         finally:
             with self._lock:
-                self._under_way.discard(haul)
+                self._fetches.discard(fetch)
 
-    def _step(self, haul: _Haul, node: Address) -> bool:
+    def _fetch_run(self, fetch: _ShuffleFetch, node: Address) -> bool:
         """Fetch one run. Returns whether to fetch another."""
         try:
-            run = haul.take(node, self._links.bytes_max(node))
+            run = fetch.take(node, self._links.bytes_max(node))
             if run is None:
                 return False
             begun_s = self._now_s()
             try:
-                data = self._ask(haul.plan, run)
-            except _Silent as silent:
-                self._tell_others(silent, node, begun_s)
+                data = self._request_run(fetch.plan, run)
+            except _SilentSource as silent:
+                self._fail_waiting_fetches(silent, node, begun_s)
                 raise
             if data is None:
-                haul.put_back(run)
+                fetch.put_back(run)
             else:
-                haul.bring(run, data)
+                fetch.write(run, data)
         except Exception as error:  # noqa: BLE001  # the attempt's thread waits
-            haul.fail(error)
+            fetch.fail(error)
             return False
         return True
 
-    def _ask(self, plan: FetchPlan, run: FetchRequest) -> bytes | None:
+    def _request_run(self, plan: FetchPlan, run: FetchRequest) -> bytes | None:
         """Request a run. Returns its bytes, or None if it must be requested again in smaller runs.
 
         Raises:
@@ -197,8 +197,8 @@ class Shuffling:
                 timeout_s=timeout_s(length_bytes),
             )
             if isinstance(reply, NoBlock):
-                lost = plan.source_called(run, reply.name)
-                raise LostSource(lost, _not_here(lost))
+                lost = plan.source_named(run, reply.name)
+                raise LostSource(lost, _missing_block(lost))
             if len(reply.data) != length_bytes:
                 raise ProtocolError(
                     f"{run.node} sent {len(reply.data)} bytes of map outputs, asked for "
@@ -211,21 +211,21 @@ class Shuffling:
             gone = isinstance(error, NotListening | NotTrusted)
             if silent and not gone and self._links.failed(run.node, length_bytes):
                 return None
-            kind = _Silent if silent and not gone else LostSource
+            kind = _SilentSource if silent and not gone else LostSource
             raise kind(plan.source(run.parts[0].number), error) from error
-        self._links.took(run.node, length_bytes, self._now_s() - begun_s)
+        self._links.note_answer(run.node, length_bytes, self._now_s() - begun_s)
         return reply.data
 
-    def _tell_others(self, silent: _Silent, node: Address, begun_s: float) -> None:
+    def _fail_waiting_fetches(self, silent: _SilentSource, node: Address, begun_s: float) -> None:
         """Also fail the attempts that have waited in the silent node's queue since the request
         began. Otherwise each would find out in turn, after the same wait."""
         with self._lock:
-            waiting = [haul for haul in self._under_way if haul.since_s <= begun_s]
-        for haul in waiting:
-            haul.fail_waiting_for(node, silent)
+            waiting = [fetch for fetch in self._fetches if fetch.since_s <= begun_s]
+        for fetch in waiting:
+            fetch.fail_waiting_for(node, silent)
 
 
-class _Haul:
+class _ShuffleFetch:
     """The sources that are fetched for one attempt, until they are complete or one fails."""
 
     def __init__(self, order: StartAttempt, plan: FetchPlan, path: Path, since_s: float) -> None:
@@ -246,7 +246,7 @@ class _Haul:
         with self._lock:
             self.plan.put_back(run)
 
-    def bring(self, run: FetchRequest, data: bytes) -> None:
+    def write(self, run: FetchRequest, data: bytes) -> None:
         """Write a run's bytes.
 
         The file is opened for each write, and only while the attempt waits. So no file stays open
@@ -268,17 +268,17 @@ class _Haul:
                 self._over.set()
 
     def fail(self, error: Exception) -> None:
-        """Stop: a source cannot be fetched or is not wanted. Only the first reason counts."""
+        """End the fetch, as a source is lost or not wanted. Only the first reason counts."""
         with self._lock:
             if not self._over.is_set():
                 self._error = error
                 self._over.set()
 
-    def fail_waiting_for(self, node: Address, why: LostSource) -> None:
+    def fail_waiting_for(self, node: Address, cause: LostSource) -> None:
         """Fail if something still has to be requested from this node."""
         run = self.take(node, 1) if node in self.plan.nodes else None
         if run is not None:
-            self.fail(LostSource(self.plan.source(run.parts[0].number), why))
+            self.fail(LostSource(self.plan.source(run.parts[0].number), cause))
 
     def wait(self) -> None:
         """Return when everything is there. Raises the reason if fetching has failed."""
@@ -287,7 +287,7 @@ class _Haul:
             raise self._error
 
 
-def _not_here(source: Source) -> BlockMissingError:
+def _missing_block(source: Source) -> BlockMissingError:
     return BlockMissingError(
         f"{source.node} does not have block {source.name}, or only a part of it"
     )

@@ -2,7 +2,7 @@
 
 A reduce task reads a range of every map output. So it has as many *sources* as there are map
 tasks, on all nodes that have run some. It reads the sources of its own node in place. All
-others are copied into one local file. Its layout is free, since the reader is told the place of
+others are copied into one local file. Its layout is free, since the reader gets the place of
 each source::
 
     sources by number     0  1  2  3  4  5  6        their nodes   A B A A B A A
@@ -74,15 +74,15 @@ class FetchPlan:
         self, work: ReduceWork, numbers: Iterable[int], me: Address, begin: int = 0
     ) -> None:
         self._work = work
-        of_node: dict[int, list[int]] = {}
+        by_node: dict[int, list[int]] = {}
         for number in numbers:
-            of_node.setdefault(work.rows[number][0], []).append(number)
-        addresses = sorted(work.nodes[place] for place in of_node)
+            by_node.setdefault(work.rows[number][0], []).append(number)
+        addresses = sorted(work.nodes[place] for place in by_node)
         self.nodes = (*(a for a in addresses if a > me), *(a for a in addresses if a <= me))
         self.places: dict[int, int] = {}
         self._missing: dict[Address, deque[FetchRange]] = {}
         at = begin
-        for place, group in of_node.items():
+        for place, group in by_node.items():
             parts = self._missing.setdefault(work.nodes[place], deque())
             for number in group:
                 _, _, offset, length_bytes = work.rows[number]
@@ -110,7 +110,7 @@ class FetchPlan:
             if part.length_bytes <= room:
                 missing.popleft()
             else:
-                missing[0] = _from(part, room)
+                missing[0] = _skip_bytes(part, room)
                 part = part._replace(length_bytes=room)
             parts.append(part)
             room -= part.length_bytes
@@ -134,7 +134,7 @@ class FetchPlan:
         place, name, offset, length_bytes = self._work.rows[number]
         return Source(self._work.nodes[place], self._work.prefix + name, offset, length_bytes)
 
-    def source_called(self, run: FetchRequest, name: str) -> Source:
+    def source_named(self, run: FetchRequest, name: str) -> Source:
         """The source in the run that its node does not have.
 
         Raises:
@@ -147,7 +147,7 @@ class FetchPlan:
         raise ProtocolError(f"{run.node} does not have {name}, which it was not asked for")
 
 
-def _from(part: FetchRange, cut: int) -> FetchRange:
+def _skip_bytes(part: FetchRange, cut: int) -> FetchRange:
     """The part without its first ``cut`` bytes."""
     number, at, offset, length_bytes = part
     return FetchRange(number, at + cut, offset + cut, length_bytes - cut)

@@ -17,7 +17,7 @@ NOWHERE = FilePlace("", 0, 0, 0)
 
 def ranges_of(store: BlockStore, message: GetRanges) -> Message:
     """Answer a request for parts of map outputs on this node."""
-    found = []
+    chunks = []
     for name, offset, length_bytes in message.rows:
         try:
             data, _ = store.read(message.prefix + name, offset, length_bytes)
@@ -25,8 +25,8 @@ def ranges_of(store: BlockStore, message: GetRanges) -> Message:
             return NoBlock(message.prefix + name)
         if len(data) < length_bytes:
             return NoBlock(message.prefix + name)
-        found.append(data)
-    return Ranges(b"".join(found))
+        chunks.append(data)
+    return Ranges(b"".join(chunks))
 
 
 def answers_about_map_outputs(
@@ -48,9 +48,9 @@ def _place(store: BlockStore, name: str) -> FilePlace:
         return NOWHERE
     path = store.path_of(name)
     try:
-        found = None if path is None else os.stat(path)
+        file_stat = None if path is None else os.stat(path)
     except OSError:
-        found = None  # deleted just now
-    if found is None:
+        file_stat = None  # deleted just now
+    if file_stat is None:
         return NOWHERE
-    return FilePlace(str(path), found.st_dev, found.st_ino, found.st_size)
+    return FilePlace(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)

@@ -62,32 +62,32 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
 
-SIGNS_AT_ONCE_MAX = 50
+HEARTBEATS_AT_ONCE_MAX = 50
 
 
-SIGNS_PER_S_MAX = 200
-"""If a node works for more jobs than that, it sends each master fewer signs of life,"""
+HEARTBEATS_PER_S_MAX = 200
+"""If a node works for more jobs than that, it sends each master fewer heartbeats."""
 
 
-SIGN_PAUSE_S_MAX = TASKS_SILENT_S / 4
-"""but still several before the master considers the node dead."""
+HEARTBEAT_PAUSE_S_MAX = TASKS_SILENT_S / 4
+"""A master still gets several heartbeats before it considers the node dead."""
 
 
-class _Service(msgspec.Struct):
+class _ServedJob(msgspec.Struct):
     """A job that this node works for."""
 
     epoch: int
     master: Address
-    heard_s: float  # when the master last answered, or another node knew the job
-    inquired_s: float
-    signed_s: float = -math.inf  # when the last sign of life was sent
+    known_s: float  # when the master last answered, or another node knew the job
+    looked_up_s: float
+    heartbeat_s: float = -math.inf  # when the last heartbeat was sent
 
 
-class _TurnedAway(NamedTuple):
+class _RefusedJob(NamedTuple):
     since_s: float
     priority: float
 
-    def claim(self, now_s: float) -> float:
+    def weighted_wait_s(self, now_s: float) -> float:
         return self.priority * (now_s - self.since_s)
 
 
@@ -100,7 +100,7 @@ class Services:
         attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
         give_up_s: the node gives up a job after no node has known it for this long.
         is_over: whether a job is known to have ended.
-        holds: whether this node has the map output with a given name.
+        has_output: whether this node has the map output with a given name.
         slots: with fewer attempts than this, the node admits any job.
     """
 
@@ -111,16 +111,16 @@ class Services:
         attempts_max: int,
         give_up_s: float,
         is_over: Callable[[str], bool],
-        holds: Callable[[str], bool],
+        has_output: Callable[[str], bool],
         slots: float = math.inf,
     ) -> None:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
-        self.untold: dict[AttemptId, Rest] = {}  # input records to report as returned
+        self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
         self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
-        self._jobs: dict[str, _Service] = {}
-        self._turned_away: dict[str, _TurnedAway] = {}  # jobs that were refused for lack of room
-        self._invited: set[str] = set()  # jobs told of room lately; orders are on their way
+        self._jobs: dict[str, _ServedJob] = {}
+        self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
+        self._invited: set[str] = set()  # jobs invited lately; orders are on their way
         self._kept = KeptOutcomes()
         self._admission = Admission()
         self._slots = slots
@@ -128,7 +128,7 @@ class Services:
         self._attempts_max = attempts_max
         self._give_up_s = give_up_s
         self._is_over = is_over
-        self._holds = holds
+        self._has_output = has_output
 
     def take(self, order: StartAttempt) -> tuple[Answer, bool]:
         """Return the answer to an order, and whether to begin the attempt now."""
@@ -140,8 +140,8 @@ class Services:
         self._invited.discard(order.attempt.job_id)
         is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
         if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
-            turned_away = _TurnedAway(self._now_s(), order.priority)
-            self._turned_away.setdefault(order.attempt.job_id, turned_away)
+            refused = _RefusedJob(self._now_s(), order.priority)
+            self._refused.setdefault(order.attempt.job_id, refused)
             return Busy(), False
         self._admission.admit(order.attempt.job_id, self._now_s())
         self.orders[order.attempt] = order
@@ -173,14 +173,14 @@ class Services:
         if self._is_over(job_id):
             return No(f"job {job_id} has ended")
         now_s = self._now_s()
-        service = self._jobs.setdefault(job_id, _Service(epoch, master, now_s, now_s))
-        if epoch < service.epoch:
+        job = self._jobs.setdefault(job_id, _ServedJob(epoch, master, now_s, now_s))
+        if epoch < job.epoch:
             return No(
-                f"{service.master} has taken over job {job_id} with the newer epoch "
-                f"{service.epoch}; this request has epoch {epoch}"
+                f"{job.master} has taken over job {job_id} with the newer epoch "
+                f"{job.epoch}; this request has epoch {epoch}"
             )
-        service.epoch, service.master = epoch, master
-        service.heard_s = service.inquired_s = now_s
+        job.epoch, job.master = epoch, master
+        job.known_s = job.looked_up_s = now_s
         return None
 
     def adopt(self, message: AdoptJob) -> tuple[Message, list[StartAttempt]]:
@@ -188,8 +188,8 @@ class Services:
         refusal = self._serve(message.job_id, message.epoch, message.master)
         if refusal is not None:
             return refusal, []
-        here = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
-        again = []
+        running = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
+        to_report = []
         for order, end, outcome in self._kept.take(message.job_id):
             attempt = order.attempt
             mapped = attempt.phase == "map"
@@ -199,81 +199,81 @@ class Services:
                 if attempt.first
                 else _has_bit(bits, attempt.task)
             )
-            if not done and self._is_there(outcome):
+            if not done and self._is_available(outcome):
                 self.orders[attempt] = order
                 self.unreported[attempt] = outcome
                 if end is not None:
                     self._ends[attempt] = end
-                again.append(order)
+                to_report.append(order)
         lost = []
         for key in message.outputs:
             attempt = AttemptId(message.job_id, "map", key.task, key.number, key.epoch, key.first)
-            if not self._holds(names.map_output(attempt)):
+            if not self._has_output(names.map_output(attempt)):
                 lost.append(key)
-        named = (*here, *(order.attempt for order in again))
+        named = (*running, *(order.attempt for order in to_report))
         ends = tuple(map(self._end_of, named))
-        return JobAdopted(named, tuple(lost), ends if any(ends) else ()), again
+        return JobAdopted(named, tuple(lost), ends if any(ends) else ()), to_report
 
     def _end_of(self, attempt: AttemptId) -> int | None:
         """The input record before which an attempt ends, or None if it goes to its split's end."""
         work = self.orders[attempt].work
         return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
 
-    def _is_there(self, outcome: Outcome) -> bool:
+    def _is_available(self, outcome: Outcome) -> bool:
         """Whether the outcome's data is still available. Failures are not worth reporting twice."""
         if isinstance(outcome, MapOutput):
-            return self._holds(outcome.name)
+            return self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
     def stop(self, message: StopAttempt) -> No | None:
         """Forget an attempt, which is then ended. Returns a refusal if the order's epoch is old."""
-        service = self._jobs.get(message.attempt.job_id)
-        if service is not None and message.epoch < service.epoch:
-            return No(f"{service.master} has taken over job {message.attempt.job_id}")
+        job = self._jobs.get(message.attempt.job_id)
+        if job is not None and message.epoch < job.epoch:
+            return No(f"{job.master} has taken over job {message.attempt.job_id}")
         self._forget(message.attempt)
         return None
 
     def _forget(self, attempt: AttemptId) -> None:
-        for known in (self.orders, self.unreported, self.untold, self._ends):
+        for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
 
     def end_job(self, job_id: str) -> None:
         for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
             self._forget(attempt)
         self._jobs.pop(job_id, None)
-        self._turned_away.pop(job_id, None)
+        self._refused.pop(job_id, None)
         self._invited.discard(job_id)
         self._kept.forget(job_id)
         self._admission.forget(job_id)
 
-    def wants(self, order: StartAttempt) -> bool:
+    def is_wanted(self, order: StartAttempt) -> bool:
         return self.orders.get(order.attempt) is order
 
-    def gave_back(self, order: StartAttempt, rest: Rest) -> None:
-        if self.wants(order):
-            self.untold[order.attempt] = rest
+    def note_rest(self, order: StartAttempt, rest: Rest) -> None:
+        if self.is_wanted(order):
+            self.unreported_rests[order.attempt] = rest
             left_s = rest.record_s * max(1, rest.known - rest.first)
             self._admission.add_work(order.attempt.job_id, left_s, self._now_s())
             if rest.first:
                 self._ends[order.attempt] = rest.first
 
-    def rest_of(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
-        """The master to tell of returned input records, and the message; None if none is due."""
-        service = self._jobs.get(order.attempt.job_id)
-        rest = self.untold.get(order.attempt)
-        if service is None or rest is None or not self.wants(order):
+    def rest_report(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
+        """Return the master and the report about returned input records; None if none is due."""
+        job = self._jobs.get(order.attempt.job_id)
+        rest = self.unreported_rests.get(order.attempt)
+        if job is None or rest is None or not self.is_wanted(order):
             return None
-        return service.master, GivenBack(order.attempt, service.epoch, me, rest)
+        return job.master, GivenBack(order.attempt, job.epoch, me, rest)
 
-    def told(self, message: GivenBack) -> None:
+    def rest_reported(self, message: GivenBack) -> None:
         """Note that a master knows of the returned input records."""
-        service = self._jobs.get(message.attempt.job_id)
-        known = self.untold.get(message.attempt) == message.rest
-        if service is not None and service.epoch == message.epoch and known:
-            del self.untold[message.attempt]
+        job = self._jobs.get(message.attempt.job_id)
+        known = self.unreported_rests.get(message.attempt) == message.rest
+        if job is not None and job.epoch == message.epoch and known:
+            del self.unreported_rests[message.attempt]
 
     def ended(self, order: StartAttempt, outcome: Outcome) -> None:
-        if self.wants(order):
+        if self.is_wanted(order):
             self.unreported[order.attempt] = outcome
             work_s = math.inf  # a job with failures is unlikely to end soon
             if isinstance(outcome, MapOutput | ReduceOutput):
@@ -281,81 +281,81 @@ class Services:
             self._admission.add_work(order.attempt.job_id, work_s, self._now_s())
 
     def report(self, order: StartAttempt, me: Member) -> tuple[Address, AttemptEnded] | None:
-        """The master to tell of an attempt's end, and the report; None if none is due."""
-        service = self._jobs.get(order.attempt.job_id)
+        """Return the master and the report about an attempt's end; None if none is due."""
+        job = self._jobs.get(order.attempt.job_id)
         outcome = self.unreported.get(order.attempt)
-        if service is None or outcome is None or not self.wants(order):
+        if job is None or outcome is None or not self.is_wanted(order):
             return None
-        return service.master, AttemptEnded(order.attempt, service.epoch, me, outcome)
+        return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome)
 
     def reported(self, attempt: AttemptId, epoch: int) -> None:
         """Note that the master of an epoch accepted a report, unless there is another by now."""
-        service = self._jobs.get(attempt.job_id)
+        job = self._jobs.get(attempt.job_id)
         order, outcome = self.orders.get(attempt), self.unreported.get(attempt)
-        if service is None or order is None or outcome is None or service.epoch != epoch:
+        if job is None or order is None or outcome is None or job.epoch != epoch:
             return
         end = self._end_of(attempt)
         self._forget(attempt)
         self._kept.keep(order, end, outcome)
 
     def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
-        """The masters to tell that there is room. ``again``: earlier invitations have had time."""
+        """Return the masters to invite. ``again``: earlier invitations have had their time."""
         if again:
             self._invited.clear()
         invitations = []
         now_s = self._now_s()
         room = self._attempts_max - len(self.orders) - len(self._invited)
-        for _ in range(min(room, len(self._turned_away))):
+        for _ in range(min(room, len(self._refused))):
             has_seat = self._free_seats() > 0
-            waiting = [job for job in self._turned_away if has_seat or job in self._admission]
+            waiting = [job for job in self._refused if has_seat or job in self._admission]
             if not waiting:
                 break
-            job_id = max(waiting, key=lambda job_id: self._turned_away[job_id].claim(now_s))
-            del self._turned_away[job_id]
+            job_id = max(waiting, key=lambda job_id: self._refused[job_id].weighted_wait_s(now_s))
+            del self._refused[job_id]
             self._invited.add(job_id)
             invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
         return invitations
 
-    def signs_due(self) -> dict[str, Address]:
-        """The masters that get a sign of life now, by job. If there are many, only those that have
+    def heartbeats_due(self) -> dict[str, Address]:
+        """The masters that get a heartbeat now, by job. If there are many, only those that have
         waited long enough."""
         now_s = self._now_s()
-        beyond = max(0, len(self._jobs) - SIGNS_AT_ONCE_MAX)
-        pause_s = min(SIGN_PAUSE_S_MAX, beyond / SIGNS_PER_S_MAX)
+        beyond = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
+        pause_s = min(HEARTBEAT_PAUSE_S_MAX, beyond / HEARTBEATS_PER_S_MAX)
         due = {}
-        for job_id, service in self._jobs.items():
-            if now_s - service.signed_s >= pause_s:
-                service.signed_s = now_s
-                due[job_id] = service.master
+        for job_id, job in self._jobs.items():
+            if now_s - job.heartbeat_s >= pause_s:
+                job.heartbeat_s = now_s
+                due[job_id] = job.master
         return due
 
     def masters(self) -> dict[str, Address]:
         """The master of each job that this node works for, with attempts or not."""
-        return {job_id: service.master for job_id, service in self._jobs.items()}
+        return {job_id: job.master for job_id, job in self._jobs.items()}
 
-    def heard_of(self, job_id: str) -> None:
+    def note_answer(self, job_id: str) -> None:
         """Note that the master has answered."""
-        if (service := self._jobs.get(job_id)) is not None:
-            service.heard_s = service.inquired_s = self._now_s()
+        if (job := self._jobs.get(job_id)) is not None:
+            job.known_s = job.looked_up_s = self._now_s()
 
-    def inquires(self, job_id: str) -> bool:
+    def is_lookup_due(self, job_id: str) -> bool:
         """Whether to ask the watchers now for the current master of a job."""
-        service = self._jobs.get(job_id)
-        if service is None or self._now_s() - service.inquired_s < INQUIRE_S:
+        job = self._jobs.get(job_id)
+        if job is None or self._now_s() - job.looked_up_s < INQUIRE_S:
             return False
-        service.inquired_s = self._now_s()
+        job.looked_up_s = self._now_s()
         return True
 
-    def learnt(self, job_id: str, known: JobStatus | JobOver | None) -> bool:
-        """Take in the watchers' answer. Returns whether the job is over or must be given up."""
-        service = self._jobs.get(job_id)
-        if service is None or isinstance(known, JobOver):
-            return service is not None
+    def note_lookup(self, job_id: str, known: JobStatus | JobOver | None) -> bool:
+        """Note the watchers' answer. Returns whether the job is over or must be given up."""
+        job = self._jobs.get(job_id)
+        if job is None or isinstance(known, JobOver):
+            return job is not None
         if known is None:
-            return self._now_s() - service.heard_s >= self._give_up_s
-        service.heard_s = self._now_s()
-        if known.master is not None and known.epoch > service.epoch:
-            service.epoch, service.master = known.epoch, known.master.address
+            return self._now_s() - job.known_s >= self._give_up_s
+        job.known_s = self._now_s()
+        if known.master is not None and known.epoch > job.epoch:
+            job.epoch, job.master = known.epoch, known.master.address
         return False
 
 

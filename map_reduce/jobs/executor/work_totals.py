@@ -10,7 +10,12 @@ from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 
 
 class WorkSoFar(NamedTuple):
-    """Attempts by phase and whether they failed; jobs by the phase in which they ended."""
+    """The totals at one moment.
+
+    Attributes:
+        attempts: counted by their phase and by whether they failed.
+        jobs: counted by the phase in which they ended.
+    """
 
     attempts: dict[tuple[str, bool], int]
     jobs: dict[str, int]
@@ -21,7 +26,7 @@ class WorkSoFar(NamedTuple):
 
 
 class WorkDone:
-    """The sums of one node. Safe to use from many threads."""
+    """Running totals of one node's work. Safe to use from many threads."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

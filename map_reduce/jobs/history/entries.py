@@ -55,7 +55,7 @@ def without_secrets(job: PastJob) -> PastJob:
 
 
 def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
-    """What to remember of a job, from the end that its record contains."""
+    """Build a job's entry from the end that its record contains."""
     tally = ending.tally
     return PastJob(
         job_id=job_id,
@@ -73,7 +73,7 @@ def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
 
 
 def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
-    """What to remember of a job, from its record's value. None if the job has not ended.
+    """Build a job's entry from its record's value. Returns None if the job has not ended.
 
     Raises:
         ProtocolError: the value is not that of a job's record.
@@ -89,7 +89,7 @@ def encoded(job: PastJob) -> bytes:
     """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
     line = msgspec.json.encode(job)
     while len(line) > PAST_BYTES_MAX:
-        job = _shorter(job)
+        job = _shorten(job)
         line = msgspec.json.encode(job)
     return line
 
@@ -102,7 +102,7 @@ def past_job_of(line: bytes) -> PastJob:
         raise ProtocolError(f"a line of the history of jobs cannot be read: {error}") from error
 
 
-def _shorter(job: PastJob) -> PastJob:
+def _shorten(job: PastJob) -> PastJob:
     """Leave out some of the least useful data."""
     replace = msgspec.structs.replace
     tally, failure = job.tally, job.failure

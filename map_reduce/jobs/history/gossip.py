@@ -36,68 +36,75 @@ class Hearsay:
         self._history = history
         self._peers = peers
         self._nodes = nodes
-        self._heard: dict[Member, Heard] = {}
-        self._turn = 0
+        self._cursors: dict[Member, GossipCursor] = {}
+        self._round = 0
 
     def step(self) -> None:
         """Ask the next node. If it does not answer, its neighbours deal with that."""
         self.pause_s = NEWS_S
         others = [*fingers(self._peers.member, [node.member for node in self._nodes()])]
-        self._heard = {peer: heard for peer, heard in self._heard.items() if peer in others}
+        self._cursors = {peer: cursor for peer, cursor in self._cursors.items() if peer in others}
         if not others:
             self.pause_s = NEWS_SOON_S  # this node may have just joined
             return
-        self._turn += 1
-        peer = others[self._turn % len(others)]
-        heard = self._heard.get(peer, Heard())
+        self._round += 1
+        peer = others[self._round % len(others)]
+        cursor = self._cursors.get(peer, GossipCursor())
         try:
-            news = perform(news_from(peer, heard, self._history.knows), self._peers.ask)
+            news = perform(fetch_missed(peer, cursor, self._history.knows), self._peers.ask)
         except ClusterError as error:
             log.info("%s did not send its past jobs: %s", peer.address, error)
             return
         self._history.add(news.lines)
-        self._heard[peer] = news.heard
-        if news.heard != heard or len(self._heard) < len(others):
+        self._cursors[peer] = news.cursor
+        if news.cursor != cursor or len(self._cursors) < len(others):
             self.pause_s = NEWS_SOON_S
 
 
-class Heard(NamedTuple):
-    """How far this node knows another node's news."""
+class GossipCursor(NamedTuple):
+    """How far this node has read another node's history.
+
+    Attributes:
+        life: identifies the other node's process, whose numbers begin anew after a restart.
+        upto: the number of the last entry that was read.
+    """
 
     life: int = 0
     upto: int = 0
 
 
-class News(NamedTuple):
-    """What a node has sent: lines about jobs that were unknown here, and where to continue."""
+class MissedEntries(NamedTuple):
+    """A node's answer: lines about jobs that were unknown here, and where to continue."""
 
     lines: tuple[bytes, ...]
-    heard: Heard
+    cursor: GossipCursor
 
 
 def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
     """The members at the distances 1, 2, 4 … from this one on the ring."""
     ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
-    place, far = ring.index(me), 1
-    while far < len(ring):
-        yield ring[(place + far) % len(ring)]
-        far *= 2
+    place, distance = ring.index(me), 1
+    while distance < len(ring):
+        yield ring[(place + distance) % len(ring)]
+        distance *= 2
 
 
-def news_from(peer: Member, heard: Heard, knows: Callable[[str], bool]) -> Procedure[News]:
+def fetch_missed(
+    peer: Member, cursor: GossipCursor, knows: Callable[[str], bool]
+) -> Procedure[MissedEntries]:
     """Ask a node for ended jobs that are unknown here, in batches.
 
     Raises:
         ClusterError: the node does not answer, or refuses.
     """
-    reply = yield Ask(peer, NewPastJobs(*heard))
+    reply = yield Ask(peer, NewPastJobs(*cursor))
     if not isinstance(reply, PastJobIds):
         raise Refused(f"{peer} did not say which jobs have ended: {reply}")
     wanted = [job_id for job_id in reply.job_ids if not knows(job_id)]
     lines: list[bytes] = []
     for first in range(0, len(wanted), PAST_LINES_MAX):
-        told = yield Ask(peer, GetPastJobs(tuple(wanted[first : first + PAST_LINES_MAX])))
-        if not isinstance(told, PastJobs):
-            raise Refused(f"{peer} did not list the jobs that it knows: {told}")
-        lines += told.lines
-    return News(tuple(lines), Heard(reply.life, reply.upto))
+        entries = yield Ask(peer, GetPastJobs(tuple(wanted[first : first + PAST_LINES_MAX])))
+        if not isinstance(entries, PastJobs):
+            raise Refused(f"{peer} did not list the jobs that it knows: {entries}")
+        lines += entries.lines
+    return MissedEntries(tuple(lines), GossipCursor(reply.life, reply.upto))

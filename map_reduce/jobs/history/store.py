@@ -98,7 +98,7 @@ class _LinePlace(msgspec.Struct, gc=False):
     number: int  # in the order in which this process learnt of them
 
 
-class _Key(msgspec.Struct, array_like=True, gc=False):
+class _LineKey(msgspec.Struct, array_like=True, gc=False):
     """The first fields of a line."""
 
     job_id: str
@@ -107,8 +107,8 @@ class _Key(msgspec.Struct, array_like=True, gc=False):
     ended_at_s: float
 
 
-class _Counted(msgspec.Struct):
-    """What is known of the file that is being written."""
+class _FileStats(msgspec.Struct):
+    """The age and the counted lines of the file that is being written."""
 
     first_s: float  # when its first job ended
     upto: int = 0
@@ -151,7 +151,7 @@ class History:
         self._read: dict[bytes, int] = {}  # how far each file has been read
         self._unread: set[str] = set()  # written since then
         self._number = 0
-        self._counted: dict[bytes, _Counted] = {}
+        self._counted: dict[bytes, _FileStats] = {}
         self._failed = self._closed = False
         self._starting = threading.Lock()  # guards the writer; not held while writing
         self._waiting: deque[PastJob] = deque()
@@ -209,8 +209,10 @@ class History:
 
     def has(self, job: PastJob) -> bool:
         """Whether the history has this end of the job, by this master."""
-        told = map(past_job_of, self.told(GetPastJobs((job.job_id,))).lines)
-        return any((one.epoch, one.ended_at_s) == (job.epoch, job.ended_at_s) for one in told)
+        stored = map(past_job_of, self.told(GetPastJobs((job.job_id,))).lines)
+        return any(
+            (other.epoch, other.ended_at_s) == (job.epoch, job.ended_at_s) for other in stored
+        )
 
     def close(self) -> None:
         """Write waiting lines, without waiting for a disk that does not answer. Later ones are not
@@ -230,18 +232,18 @@ class History:
         with self._lock, self._files() as files:
             at = bisect_left(self._order, (message.before_s, message.before_id))
             oldest_s = self._oldest_s
-            found: list[PastJobLine] = []
+            entries: list[PastJobLine] = []
             for at_s, job_id in reversed(self._order[:at]):
                 if at_s < oldest_s:
                     break
                 if not job_id.startswith(message.beginning):
                     continue
-                if len(found) == PAST_JOBS_MAX:
-                    return PastJobLines(tuple(found), True, len(self._order))
+                if len(entries) == PAST_JOBS_MAX:
+                    return PastJobLines(tuple(entries), True, len(self._order))
                 line = self._line(job_id, files)
-                if line is not None and (told := _decoded(line, PastJobLine)) is not None:
-                    found.append(told)
-            return PastJobLines(tuple(found), False, len(self._order))
+                if line is not None and (entry := _decode(line, PastJobLine)) is not None:
+                    entries.append(entry)
+            return PastJobLines(tuple(entries), False, len(self._order))
 
     def told(self, message: GetPastJobs) -> PastJobs:
         """The full lines of some jobs."""
@@ -259,15 +261,15 @@ class History:
                 if self._places[job_id].number <= after:
                     break
                 later.append(job_id)
-            told = later[: -PAST_JOBS_MAX - 1 : -1]
-            upto = self._places[told[-1]].number if told else after
-            return PastJobIds(self._life, upto, tuple(told))
+            job_ids = later[: -PAST_JOBS_MAX - 1 : -1]
+            upto = self._places[job_ids[-1]].number if job_ids else after
+            return PastJobIds(self._life, upto, tuple(job_ids))
 
     @property
     def _oldest_s(self) -> float:
         return self._wall_s() - self._days_max * DAY_S
 
-    def _is_wanted(self, key: _Key) -> bool:
+    def _is_wanted(self, key: _LineKey) -> bool:
         if key.job_id in self._unread or key.job_id in self._places:
             return False
         if key.ended_at_s < self._oldest_s:
@@ -292,9 +294,9 @@ class History:
                 self._unread.clear()
                 self._forget_all_but(files)
                 for head, descriptor in reversed(files.items()):
-                    self._take_in(head, descriptor)
+                    self._index_new_lines(head, descriptor)
             except OSError as error:
-                self._fail(error)
+                self._log_failure(error)
             yield files
 
     def _forget_all_but(self, files: dict[bytes, int]) -> None:
@@ -306,7 +308,7 @@ class History:
             }
             self._order = [key for key in self._order if key[1] in self._places]
 
-    def _take_in(self, head: bytes, descriptor: int) -> None:
+    def _index_new_lines(self, head: bytes, descriptor: int) -> None:
         """Index the lines that were added since the file was last read."""
         offset = self._read.get(head, 0)
         while data := os.pread(descriptor, CHUNK_BYTES, offset):
@@ -321,7 +323,7 @@ class History:
                 offset += len(line) + 1
         self._read[head] = offset
 
-    def _put(self, key: _Key, head: bytes, offset: int, length_bytes: int) -> None:
+    def _put(self, key: _LineKey, head: bytes, offset: int, length_bytes: int) -> None:
         if key.job_id in self._places:
             return
         self._number += 1
@@ -338,7 +340,7 @@ class History:
         try:
             line = os.pread(files[place.head], place.length_bytes, place.offset)
         except OSError as error:
-            self._fail(error)
+            self._log_failure(error)
             return None
         return line if _key(line) is not None else None
 
@@ -373,11 +375,11 @@ class History:
             try:
                 os.write(descriptor, data)
                 if self._is_full(descriptor, len(data)):
-                    self._begin_anew(descriptor)
+                    self._rotate(descriptor)
             finally:
                 os.close(descriptor)
         except OSError as error:
-            self._fail(error)
+            self._log_failure(error)
 
     def _is_full(self, descriptor: int, added_bytes: int) -> bool:
         size_bytes = os.fstat(descriptor).st_size
@@ -386,7 +388,7 @@ class History:
         if counted is None:
             first = os.pread(descriptor, PAST_BYTES_MAX + 2, 0).split(b"\n", 2)
             key = _key(first[1]) if len(first) > 1 else None
-            counted = _Counted(self._wall_s() if key is None else key.ended_at_s)
+            counted = _FileStats(self._wall_s() if key is None else key.ended_at_s)
             self._counted = {head: counted}
         if counted.first_s < self._oldest_s or size_bytes > FILE_BYTES_MAX:
             return True
@@ -400,7 +402,7 @@ class History:
             counted.line_ends += data.count(b"\n")
         return counted.line_ends >= 2 * self.jobs_max
 
-    def _begin_anew(self, descriptor: int) -> None:
+    def _rotate(self, descriptor: int) -> None:
         """Rename the file, unless another process is renaming it or has done so."""
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -409,14 +411,14 @@ class History:
         if os.path.samestat(os.stat(self._new), os.fstat(descriptor)):
             self._new.replace(self._before)
 
-    def _fail(self, error: OSError) -> None:
+    def _log_failure(self, error: OSError) -> None:
         if not self._failed:
             self._failed = True
-            say = log.info if self._later else log.warning
-            say("past jobs cannot be stored in %s: %s", self._new.parent, error)
+            log_error = log.info if self._later else log.warning
+            log_error("past jobs cannot be stored in %s: %s", self._new.parent, error)
 
 
-def _decoded(line: bytes, kind: type[T]) -> T | None:
+def _decode(line: bytes, kind: type[T]) -> T | None:
     """Decode a line, or return None if it is damaged or incomplete."""
     try:
         return json_decoder(kind).decode(line)
@@ -424,6 +426,6 @@ def _decoded(line: bytes, kind: type[T]) -> T | None:
         return None
 
 
-def _key(line: bytes) -> _Key | None:
-    key = _decoded(line, _Key)
+def _key(line: bytes) -> _LineKey | None:
+    key = _decode(line, _LineKey)
     return key if key is not None and names.is_job_id(key.job_id) else None

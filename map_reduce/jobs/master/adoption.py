@@ -13,9 +13,9 @@ ADOPTION_S = 0.5
 """How long a new master waits for the nodes' answers. Later answers are ignored."""
 
 
-def collect_holdings(around: Surroundings, journal: Journal, written: Written) -> Steps[TakenOver]:
+def collect_holdings(context: Surroundings, journal: Journal, written: Written) -> Steps[TakenOver]:
     """Ask all nodes at once for their attempts and outputs. Returns the scheduler's first event."""
-    nodes = around.nodes()
+    nodes = context.nodes()
     outputs: dict[Member, list[OutputKey]] = {}
     for win in written.maps:
         key = OutputKey(win.task, win.number, win.epoch, win.first)
@@ -27,7 +27,7 @@ def collect_holdings(around: Surroundings, journal: Journal, written: Written) -
     maps = bits_of(win.task for win in useful if not win.first)
     parts = tuple((win.task, win.first) for win in useful if win.first)
     finals = bits_of(won.task for won in written.finals)
-    master = around.me.member.address
+    master = context.me.member.address
     messages = {
         node.member: AdoptJob(
             journal.job_id,

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 
 class Changes:
-    """Which functions to call at which name's changes. Safe to use from many threads."""
+    """Listeners by name; :meth:`note` calls them. Safe to use from many threads."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -39,7 +39,7 @@ class Changes:
 
     @contextmanager
     def hearing(self, name: str) -> Iterator[threading.Event]:
-        """An event that each change of ``name`` sets during the ``with`` block."""
+        """Yield an event that each change of ``name`` sets during the ``with`` block."""
         event = threading.Event()
         self.listen(name, event.set)
         try:

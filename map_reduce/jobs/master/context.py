@@ -1,4 +1,4 @@
-"""Defines what the masters of one node share."""
+"""Defines the context in which the masters of one node run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from map_reduce.transport.threads import run_guarded
 
 
 class Self(Protocol):
-    """What a node knows of itself. Its ``Peers`` implement this."""
+    """This node's identity and its current load. Its ``Peers`` implement this."""
 
     @property
     def member(self) -> Member: ...
@@ -44,7 +44,7 @@ class OrderPost(Protocol):
 
 
 class Surroundings(msgspec.Struct, frozen=True):
-    """What the masters of one node share.
+    """The settings and collaborators that the masters of one node share.
 
     Args:
         nodes: the usable nodes now.
@@ -57,7 +57,7 @@ class Surroundings(msgspec.Struct, frozen=True):
         attempts_max: see ClusterConfig.
         task_timeout_s: the time limit of attempts if their job sets none.
         backups: whether to start lagging tasks a second time if their job does not say.
-        node_silence_s_max: after this time without a sign of life, a node's attempts are lost.
+        node_silence_s_max: after this time without a heartbeat, a node's attempts are lost.
         changes: notified when a job gets its master here, and when it ends.
         scheduler: creates the scheduler of each job.
         note_past: adds an ended job to the history; returns the line for other nodes.
@@ -86,13 +86,13 @@ class Surroundings(msgspec.Struct, frozen=True):
     has_free_slot: Callable[[], bool] = lambda: False
 
     def run(self, crew: Crew, steps: Steps[None]) -> None:
-        """Run these steps in threads of the crew, or at once if the node is alone."""
+        """Run these steps in threads of the group, or at once if the node is alone."""
         if self.alone:
             run_guarded(partial(self.driver.finish, steps), "map-reduce")
         else:
             self.driver.start(crew, steps)
 
-    def tell_nodes(self, message: EndJob) -> None:
+    def broadcast(self, message: EndJob) -> None:
         """Send a message to every node, once. A node that misses it learns of it when it asks."""
         for node in self.nodes():
             self.driver.start(Crew.SENDERS, tell(node.member, message))

@@ -31,7 +31,7 @@ from map_reduce.records.lease import Lease
 
 
 class WatchStep(Enum):
-    """What a watcher does about a job now."""
+    """The next action of a watcher for a job."""
 
     REST = "rest"
     READ = "read"  # read the job's record
@@ -56,23 +56,23 @@ class JobWatch:
         self._denied = False
 
     @property
-    def is_at_peace(self) -> bool:
+    def has_live_master(self) -> bool:
         """Whether the job has a master and it is not silent."""
         return self.lease.master is not None and not self._silent
 
-    def heard(self, epoch: int, now_s: float) -> None:
+    def note_answer(self, epoch: int, now_s: float) -> None:
         """Note an answer of the known master, with its epoch."""
         if epoch >= self.lease.epoch:
             self._changed_s = now_s
             self._silent = self._denied = False
 
-    def unheard(self, denied: bool) -> None:
+    def note_silence(self, denied: bool) -> None:
         """Note that the master is silent. ``denied``: it has ended, or is no longer the master."""
         self._silent = True
         self._denied = self._denied or denied
 
-    def read(self, lease: Lease, version: int, now_s: float) -> None:
-        """Note what the record contains."""
+    def note_record(self, lease: Lease, version: int, now_s: float) -> None:
+        """Note the lease that was read from the job's record."""
         self._read_s = now_s
         if version <= max(0, self._version):
             return  # nothing new; a record that was never written has version 0
@@ -80,26 +80,26 @@ class JobWatch:
             self._silent = self._denied = False  # another master: ask it first
         self._version, self.lease, self._changed_s = version, lease, now_s
 
-    def lost(self, lease: Lease, now_s: float) -> None:
+    def note_other_master(self, lease: Lease, now_s: float) -> None:
         """Note that this node tried to be master, or was it, and the record names another one."""
         if lease.epoch >= self.lease.epoch:
             self.lease, self._changed_s = lease, now_s
             self._silent = self._denied = False
 
     def step(self, now_s: float, rank: int, late_s: float = 0.0) -> WatchStep:
-        """What to do now.
+        """Return the next action.
 
         Args:
             rank: how many nodes should try before this one.
             late_s: extra time for the master, since this watcher runs late itself.
         """
-        if self.is_at_peace:
+        if self.has_live_master:
             return WatchStep.REST
         due_s = self._changed_s + rank * TAKEOVER_STAGGER_S
         if self.lease.epoch == 0 or (self.lease.master is not None and not self._denied):
-            told_s = min(self.lease.lease_s, LEASE_TIMES_MAX * self._lease_s)
-            due_s += max(self._lease_s, told_s) + late_s
+            recorded_s = min(self.lease.lease_s, LEASE_TIMES_MAX * self._lease_s)
+            due_s += max(self._lease_s, recorded_s) + late_s
         if now_s < due_s:
-            seldom = now_s - self._read_s < self._lease_s / 3
-            return WatchStep.REST if seldom or not self._silent else WatchStep.READ
+            read_lately = now_s - self._read_s < self._lease_s / 3
+            return WatchStep.REST if read_lately or not self._silent else WatchStep.READ
         return WatchStep.TAKE if self._read_s >= due_s else WatchStep.READ

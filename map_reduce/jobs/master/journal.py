@@ -56,13 +56,13 @@ WITHIN_S = 2.0
 RESIGN_WITHIN_S = 0.5
 """A master that leaves is in a hurry, and perhaps all other nodes leave too."""
 
-BEARING_AFTER_S = 0.5
+CREATE_SHARDS_AFTER_S = 0.5
 """If a job ends this soon after its first task has started, its empty shards are never written."""
 
-BEARING_AGAIN_S = 5.0
+CREATE_SHARDS_RETRY_S = 5.0
 """The pause after a shard could not be written."""
 
-BORN_AT_A_TIME_MAX = 16
+SHARDS_CREATED_AT_ONCE_MAX = 16
 """Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
 
 
@@ -74,10 +74,10 @@ class Fenced(ClusterError):
         self.lease = lease
 
 
-def in_turn(
+def with_journal_lock(
     method: Callable[Concatenate[Journal, P], Steps[T]],
 ) -> Callable[Concatenate[Journal, P], Steps[T]]:
-    """Let one thread at a time run steps of a journal."""
+    """Decorate steps of a journal, so that one thread at a time runs them."""
 
     def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
         yield TakeTurn(journal.lock)
@@ -114,14 +114,14 @@ class Journal:
         self._lease_now_s = lease_s
         self.lock = threading.Lock()
         self.expects_work = False
-        self._bear_at_s = 0.0
-        self._unborn: list[str] = []  # labels of shards that may not be written yet
+        self._create_at_s = 0.0
+        self._uncreated: list[str] = []  # labels of shards that may not be written yet
 
     @property
     def job_id(self) -> str:
         return self._birth.name
 
-    @in_turn
+    @with_journal_lock
     def claim(self, seen_epoch: int) -> Steps[JobState]:
         """Become the master after the one of ``seen_epoch``. Returns the state in the job's record.
 
@@ -137,36 +137,36 @@ class Journal:
         self.state = JobState.decode(lease.payload)
         return self.state
 
-    def expect(self, splits: int, partitions: int) -> None:
+    def expect_tasks(self, splits: int, partitions: int) -> None:
         """Note that the job's tasks start. All shards that it can need will be created soon."""
         self.expects_work = True
-        self._bear_at_s = self._clock.now_s() + BEARING_AFTER_S
-        self._unborn = list(reversed([*labels(splits, partitions, partitions)]))
+        self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S
+        self._uncreated = list(reversed([*labels(splits, partitions, partitions)]))
 
-    @in_turn
+    @with_journal_lock
     def read_ledger(self, splits: int, partitions: int) -> Steps[Written]:
-        """What earlier masters have committed. They can't add to it. Raises as :meth:`claim`."""
+        """Seal the shards, and return what earlier masters committed. Raises as :meth:`claim`."""
         cuts = self.state.cuts
         maps: list[MapWin] = []
         finals: list[FinalWin] = []
-        troubles: list[Trouble] = []
+        histories: list[Trouble] = []
         for label in labels(splits, len(cuts or ()), partitions):
             lease = yield from self._change(label, sealed(self.epoch, self._me))
             self._check(lease)
             shard = Shard.decode(lease.payload)
             maps += shard.maps
             finals += shard.finals
-            troubles += shard.troubles
-        return Written(cuts, tuple(maps), tuple(finals), tuple(troubles))
+            histories += shard.troubles
+        return Written(cuts, tuple(maps), tuple(finals), tuple(histories))
 
-    @in_turn
+    @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:
         """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
         for label, shard in batch.shards:
             change = owned(self.epoch, self._me, shard.encode())
             self._check((yield from self._change(label, change)))
         if batch.ending is None:
-            yield from self._bear()
+            yield from self._create_shards()
         if batch.cuts is None and batch.ending is None:
             return
         state = self.state
@@ -174,48 +174,48 @@ class Journal:
             state = msgspec.structs.replace(state, cuts=batch.cuts)
         if batch.ending is not None:
             ending = msgspec.structs.replace(batch.ending, ended_at_s=time.time())
-            state = JobState(None, (yield from self._listed(ending)))
+            state = JobState(None, (yield from self._store_parts(ending)))
         yield from self._write_state(state)
 
-    @in_turn
+    @with_journal_lock
     def renew(self) -> Steps[JobState]:
         """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
         yield from self._write_state(self.state)
-        yield from self._bear()
+        yield from self._create_shards()
         return self.state
 
-    @in_turn
+    @with_journal_lock
     def resign(self) -> Steps[None]:
         """Let another node take over at once."""
         yield from self._change("", resigned(self.epoch, self._me), RESIGN_WITHIN_S)
 
-    def silent(self) -> Steps[tuple[Address, ...]]:
-        """The members of the job's record that don't answer now."""
-        found: tuple[Address, ...] = yield FindSilent(self._birth.record())
-        return found
+    def find_silent_members(self) -> Steps[tuple[Address, ...]]:
+        """Return the members of the job's record that do not answer now."""
+        addresses: tuple[Address, ...] = yield FindSilent(self._birth.record())
+        return addresses
 
-    def _bear(self) -> Steps[None]:
+    def _create_shards(self) -> Steps[None]:
         """Write some of the shards that were never written, if that is due.
 
         If one cannot be written, the job goes on: it may never be needed.
         """
-        if self._clock.now_s() < self._bear_at_s:
+        if self._clock.now_s() < self._create_at_s:
             return
-        for label in self._unborn[: -BORN_AT_A_TIME_MAX - 1 : -1]:
+        for label in self._uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
                 lease = yield from self._change(label, sealed(self.epoch, self._me))
             except ClusterError as error:
                 log.info(
                     "job %s: its record %s could not be written yet: %s", self.job_id, label, error
                 )
-                self._bear_at_s = self._clock.now_s() + BEARING_AGAIN_S
+                self._create_at_s = self._clock.now_s() + CREATE_SHARDS_RETRY_S
                 return
             self._check(lease)
-            self._unborn.pop()
+            self._uncreated.pop()
 
     def _write_state(self, state: JobState) -> Steps[None]:
-        def payload(found: bytes) -> bytes:
-            cancel = JobState.decode(found).cancel
+        def payload(stored: bytes) -> bytes:
+            cancel = JobState.decode(stored).cancel
             return msgspec.structs.replace(state, cancel=cancel).encode()
 
         lease_s = self._lease_now_s()
@@ -224,8 +224,8 @@ class Journal:
         self.lease_s = lease_s
         self.state = JobState.decode(lease.payload)
 
-    def _listed(self, ending: JobEnd) -> Steps[JobEnd]:
-        """The ending, with its parts in a block if there are many."""
+    def _store_parts(self, ending: JobEnd) -> Steps[JobEnd]:
+        """Return the ending, with its parts moved to a block if there are many."""
         if sum(map(part_bytes, ending.parts)) <= PARTS_BYTES_MAX:
             return ending
         name = names.result_parts(self.job_id, self.epoch)

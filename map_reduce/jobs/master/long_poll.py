@@ -3,7 +3,7 @@
 A client that waits for a job's end, its start, or the verdict on its functions sends one *long
 request*, which is answered when there is news. Handlers never wait. Instead, the transport waits,
 in the thread that serves this client's connection alone. So a held request costs a thread, a
-descriptor, and a sign of life each second. Therefore:
+descriptor, and a heartbeat each second. Therefore:
 
 - At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
   further request is answered at once, and the client asks again after a pause.
@@ -27,7 +27,7 @@ from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Request
 
 HOLDS_MAX = 1000
 
-DESCRIPTORS_EACH = 4
+DESCRIPTORS_PER_POLL = 4
 """The process can hold one request for this many files that it can open."""
 
 
@@ -36,7 +36,7 @@ def holds_max() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return HOLDS_MAX
-    return min(HOLDS_MAX, descriptors // DESCRIPTORS_EACH)
+    return min(HOLDS_MAX, descriptors // DESCRIPTORS_PER_POLL)
 
 
 class Holds:
@@ -60,7 +60,7 @@ class Holds:
         self._has_verdict = has_verdict
         self._holds_max = holds_max
         self._lock = threading.Lock()
-        self._open: set[RequestHold] = set()
+        self._polls: set[RequestHold] = set()
         self._closed = False
 
     def to_hold(self, request: Request) -> RequestHold | None:
@@ -76,29 +76,29 @@ class Holds:
         if hold_s <= 0:
             return None
         with self._lock:
-            if self._closed or len(self._open) >= self._holds_max:
+            if self._closed or len(self._polls) >= self._holds_max:
                 return None
-            held = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._let_go)
-            self._open.add(held)
+            poll = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
+            self._polls.add(poll)
         news = True
         try:
             news = has_news()
         finally:
             if news:
-                held.end()
-        return None if news else held
+                poll.end()
+        return None if news else poll
 
     def close(self) -> None:
         """Answer all held requests, and hold no more."""
         with self._lock:
             self._closed = True
-            holds = list(self._open)
-        for one in holds:
-            one.note()
+            holds = list(self._polls)
+        for hold in holds:
+            hold.note()
 
-    def _let_go(self, hold: RequestHold) -> None:
+    def _remove(self, hold: RequestHold) -> None:
         with self._lock:
-            self._open.discard(hold)
+            self._polls.discard(hold)
 
 
 class RequestHold:

@@ -10,12 +10,12 @@ from map_reduce.records.steps import FindOwners
 from map_reduce.ring.lookup import replica_group
 
 NO_PARTS = 1 << 40
-"""As the first part: no part of the result is wanted."""
+"""Given as the first part to fetch, it asks for no part of the result."""
 
 
 def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
     """Ask for the latest master of a job. Returns None if no node knows the job."""
-    found: JobStatus | None = None
+    latest: JobStatus | None = None
     question, kinds = GetJob(job_id, NO_PARTS), (JobStatus, Busy, NoJob)
     try:
         group = replica_group((yield FindOwners(identifier_of(job_id))), replicas)
@@ -29,6 +29,6 @@ def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
         if isinstance(reply, JobStatus):
             if reply.progress.phase in ENDED:
                 return JobOver(job_id)
-            if found is None or reply.epoch > found.epoch:
-                found = reply
-    return found
+            if latest is None or reply.epoch > latest.epoch:
+                latest = reply
+    return latest

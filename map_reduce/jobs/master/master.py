@@ -93,9 +93,9 @@ T = TypeVar("T")
 
 EVENTS_MAX = 100_000
 
-EVENTS_TOGETHER_MAX = 32
-"""The master handles up to this many waiting events before it sends the resulting orders and lets
-other jobs have their turn."""
+EVENTS_PER_RUN_MAX = 32
+"""The master handles up to this many waiting events before it sends the resulting orders and
+yields the thread to other jobs."""
 
 END_S_MAX = 2.0
 """Closing a master waits at most this long for the event that it is handling."""
@@ -132,43 +132,43 @@ class JobMaster:
 
     Args:
         seen_epoch: the previous master's epoch, or 0 if there was none.
-        left: called when this node is not the job's master, or no longer is.
+        on_leave: called when this node is not the job's master, or no longer is.
     """
 
     def __init__(
         self,
-        around: Surroundings,
+        context: Surroundings,
         job_id: str,
         spec: BlockRef,
         seen_epoch: int,
-        left: Callable[[JobMaster, Lease | None], None],
+        on_leave: Callable[[JobMaster, Lease | None], None],
     ) -> None:
         self.job_id = job_id
         self.spec_ref = spec
         self.ended_s: float | None = None
         self.result_ttl_s = 0.0  # 0: the node's setting
-        self._around = around
+        self._around = context
         self._seen_epoch = seen_epoch
-        self._left = left
+        self._on_leave = on_leave
         self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
-        self._over = threading.Event()
-        self._worker = 0  # the thread that handles an event
+        self._stopped = threading.Event()
+        self._thread_id = 0  # the thread that handles an event
         self._orders: Orders | None = None  # once this node is the master
-        self._stay = ExitStack()
+        self._cleanup = ExitStack()
         self._closing = threading.Event()
         self._lock = threading.Lock()
         self._name = ""
         self._submitted_at_s = 0.0  # 0.0: unknown
         self._journal: Journal | None = None
         self._scheduler: JobScheduler | None = None
-        self._started_s = around.clock.now_s()
+        self._started_s = context.clock.now_s()
         self._writing = False
-        self._unwritten: Commit | None = None
+        self._pending_batch: Commit | None = None
         self._cancel = ""
         self._waiting_for: tuple[Address, ...] = ()
         self._is_waiting = False  # for its record
         self._ending: JobEnd | None = None
-        self._last_word: EndJob | None = None
+        self._end_notice: EndJob | None = None
 
     def put(self, event: _Mail) -> bool:
         """Queue an event. Returns False if the queue is full."""
@@ -182,14 +182,14 @@ class JobMaster:
         return True
 
     def hear(self, report: AttemptReport | AttemptsRunning) -> Answer:
-        """Take in what a node says about its attempts."""
+        """Accept a node's report about its attempts."""
         if self.ended_s is not None:
             return JobOver(self.job_id)
         if not self.is_claimed:
             return NoJob(self.job_id)
         return Done() if self.put(report) else Busy()
 
-    def _put_here(self, event: Event) -> Steps[None]:
+    def _put_and_work(self, event: Event) -> Steps[None]:
         """Queue an event, and handle it in this thread unless another one is at work."""
         if self._mailbox.put(event, force=True):
             yield from self._work()
@@ -200,7 +200,7 @@ class JobMaster:
             yield from self._work()
 
     @property
-    def epoch_in_force(self) -> int:
+    def current_epoch(self) -> int:
         """The epoch in which this node is or becomes the master; ``CUT_OFF`` if it cannot write."""
         with self._lock:
             journal = self._journal
@@ -227,9 +227,10 @@ class JobMaster:
         return self._scheduler is not None
 
     def status(self, message: GetJob) -> JobStatus:
+        """Answer a client's request for the job's progress and results."""
         with self._lock:
             ending, first_part = self._ending, message.first_part
-            told = message.tally or (ending is not None and not first_part)
+            with_details = message.tally or (ending is not None and not first_part)
             parts = () if ending is None else ending.parts
             return JobStatus(
                 self.job_id,
@@ -241,8 +242,8 @@ class JobMaster:
                 master=self._around.me.member,
                 epoch=0 if self._journal is None else self._journal.epoch,
                 waiting_for=self._waiting_for,
-                tally=self._tally() if told else Tally(),
-                figures=self._figures() if told else Figures(),
+                tally=self._tally() if with_details else Tally(),
+                figures=self._figures() if with_details else Figures(),
             )
 
     def tasks(self, message: GetTasks) -> Message:
@@ -253,6 +254,7 @@ class JobMaster:
             return tasks_of(self._scheduler, self._around.clock.now_s())
 
     def line(self, counters: bool = True) -> JobLine:
+        """Summarize the job for the node's list of jobs."""
         with self._lock:
             tally = self._tally()
             return JobLine(
@@ -283,9 +285,9 @@ class JobMaster:
             return Progress("waiting", elapsed_s=self._elapsed_s(self._seen_epoch > 0))
         return self._scheduler.progress(self._around.clock.now_s())
 
-    def _elapsed_s(self, others_had_it: bool) -> float:
+    def _elapsed_s(self, is_takeover: bool) -> float:
         """How long earlier masters have had the job, by the clocks of two machines."""
-        known = others_had_it and self._submitted_at_s
+        known = is_takeover and self._submitted_at_s
         return max(0.0, time.time() - self._submitted_at_s) if known else 0.0
 
     def drop(self) -> None:
@@ -297,7 +299,7 @@ class JobMaster:
         """End the master. If the job has not ended, another node can take it over at once."""
         self._closing.set()
         self.put(_Shutdown())
-        if self._worker != threading.get_ident() and not self._over.wait(END_S_MAX):
+        if self._thread_id != threading.get_ident() and not self._stopped.wait(END_S_MAX):
             log.error("job %s: its master did not end within %g s", self.job_id, END_S_MAX)
         if self.ended_s is None and self._journal is not None and self._scheduler is not None:
             try:
@@ -307,26 +309,26 @@ class JobMaster:
 
     def begin(self) -> None:
         """Try to become the master. Called once."""
-        self._stay.enter_context(self._around.leases.one_more())
+        self._cleanup.enter_context(self._around.leases.one_more())
         self._around.run(Crew.MASTERS, self._work())
 
     def _work(self) -> Steps[None]:
-        """Handle events until none are left or the job has ended. Let other jobs have their turn
-        after ``EVENTS_TOGETHER_MAX`` events."""
-        self._worker = threading.get_ident()
+        """Handle events until none are left or the job has ended. Yield the thread to other jobs
+        after ``EVENTS_PER_RUN_MAX`` events."""
+        self._thread_id = threading.get_ident()
         lease: Lease | None = None
         try:
-            goes_on = self._orders is not None or (yield from self._become_master())
-            together = 0
-            while goes_on and (event := self._next_event()) is not None:
-                together += 1
-                is_last = together == EVENTS_TOGETHER_MAX
-                goes_on = self._dispatch(event, is_last)
-                if goes_on and is_last:
-                    self._worker = 0
+            continues = self._orders is not None or (yield from self._become_master())
+            handled = 0
+            while continues and (event := self._next_event()) is not None:
+                handled += 1
+                is_last = handled == EVENTS_PER_RUN_MAX
+                continues = self._dispatch(event, is_last)
+                if continues and is_last:
+                    self._thread_id = 0
                     self._around.driver.start(Crew.EVENTS, self._work())
                     return
-            if goes_on:
+            if continues:
                 return
         except Fenced as fenced:
             lease = fenced.lease
@@ -343,32 +345,32 @@ class JobMaster:
             log.exception("job %s: unexpected error in its master", self.job_id)
             yield from self._fail(f"its master failed: {type(error).__name__}: {error}")
         self._mailbox.close()
-        self._stay.close()
+        self._cleanup.close()
         if self.ended_s is None:
-            self._left(self, lease)
-        self._over.set()
-        self._worker = 0
+            self._on_leave(self, lease)
+        self._stopped.set()
+        self._thread_id = 0
 
     def _next_event(self) -> _Mail | None:
         """Take the next event. After None, another thread can be at work at once."""
-        self._worker = 0
+        self._thread_id = 0
         event = self._mailbox.take()
         if event is not None:
-            self._worker = threading.get_ident()
+            self._thread_id = threading.get_ident()
         return event
 
     def _become_master(self) -> Steps[bool]:
         """Claim the job. Returns whether this is the master now and the job goes on."""
-        around = self._around
+        context = self._around
         spec = yield from read_specification(self.spec_ref)
         birth = Birth.decode(spec.birth, self.job_id)
-        me = around.me.member
-        journal = Journal(around.clock, birth, me, lambda: around.leases.lease_s)
+        me = context.me.member
+        journal = Journal(context.clock, birth, me, lambda: context.leases.lease_s)
         with self._lock:
             self._name, self._journal = spec.name, journal
             self._submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
-        if not (yield from self._patiently(partial(journal.claim, self._seen_epoch))):
+        if not (yield from self._with_retries(partial(journal.claim, self._seen_epoch))):
             return False
         self._cancel = journal.state.cancel
         if journal.state.ending is not None:
@@ -381,37 +383,37 @@ class JobMaster:
         except ProtocolError as error:
             yield from self._fail(str(error))  # otherwise one node after another would try
             return False
-        first: Event = NodesKnown(around.nodes())
+        first: Event = NodesKnown(context.nodes())
         if journal.epoch > 1:
-            journal.expect(len(spec.splits), spec.partitions)
+            journal.expect_tasks(len(spec.splits), spec.partitions)
             log.info("job %s: taken over with epoch %d", self.job_id, journal.epoch)
-            written = yield from self._patiently(
+            written = yield from self._with_retries(
                 partial(journal.read_ledger, len(spec.splits), spec.partitions)
             )
             if written is None:
                 return False
-            first = yield from collect_holdings(around, journal, written)
-        scheduler = around.scheduler(
+            first = yield from collect_holdings(context, journal, written)
+        scheduler = context.scheduler(
             spec,
             epoch=journal.epoch,
-            attempts_max=around.attempts_max,
-            node_silence_s_max=around.node_silence_s_max,
-            now_s=around.clock.now_s(),
+            attempts_max=context.attempts_max,
+            node_silence_s_max=context.node_silence_s_max,
+            now_s=context.clock.now_s(),
             elapsed_s=self._elapsed_s(journal.epoch > 1),
-            timeout_s=around.task_timeout_s,
-            backups=around.backups,
-            near=me if around.has_free_slot() else None,
+            timeout_s=context.task_timeout_s,
+            backups=context.backups,
+            near=me if context.has_free_slot() else None,
         )
         with self._lock:
             self._scheduler = scheduler
         self._orders = Orders(
-            around.orders, me.address, spec, journal.epoch, around.task_timeout_s, self.put
+            context.orders, me.address, spec, journal.epoch, context.task_timeout_s, self.put
         )
         self._handle(first)
         if self._cancel:  # give out no task of a job that will be cancelled
             self._handle(Cancel(self._cancel))
         self._orders.flush()
-        around.changes.note(self.job_id)  # last, since clients wake up and want the processor
+        context.changes.note(self.job_id)  # last, since clients wake up and want the processor
         return self.ended_s is None
 
     def _fail(self, problem: str) -> Steps[None]:
@@ -437,25 +439,25 @@ class JobMaster:
         self._around.changes.note(self.job_id)
         past = self._note_past()
         with self._lock:
-            self._last_word = EndJob(self.job_id, blocks=False, past=past)
+            self._end_notice = EndJob(self.job_id, blocks=False, past=past)
             waits = self._ending is not None and self._ending.has_results_inline
         if not waits or self._closing.is_set():
             self.tell_of_end()
 
     def tell_of_end(self) -> None:
-        """Tell all nodes that the job has ended, if they have not been told.
+        """Announce the job's end to all nodes, unless that was done already.
 
         If the results come with the job's end, this waits for a moment: usually the client releases
         the job at once, and then one message to each node is enough. Larger results take time and
         memory to fetch, so the job's worker processes should not stay meanwhile.
         """
-        if (message := self.take_last_word()) is not None:
-            self._around.tell_nodes(message)
+        if (message := self.take_end_notice()) is not None:
+            self._around.broadcast(message)
 
-    def take_last_word(self) -> EndJob | None:
-        """The message about the end that no node has got yet. The caller sends it."""
+    def take_end_notice(self) -> EndJob | None:
+        """Return the message about the end if it was not sent yet. The caller sends it."""
         with self._lock:
-            message, self._last_word = self._last_word, None
+            message, self._end_notice = self._end_notice, None
         return message
 
     def _note_past(self) -> bytes:
@@ -466,7 +468,7 @@ class JobMaster:
         self._around.ended(journal.state.ending.progress.phase)
         return self._around.note_past(past_job(self.job_id, journal.epoch, journal.state.ending))
 
-    def _patiently(self, call: Callable[[], Steps[T]]) -> Steps[T | None]:
+    def _with_retries(self, call: Callable[[], Steps[T]]) -> Steps[T | None]:
         """Retry the steps until the records' members can be reached; None if this node closes."""
         while not self._closing.is_set():
             try:
@@ -487,7 +489,7 @@ class JobMaster:
         assert self._journal is not None
         if not self._is_waiting:
             log.info("job %s waits for its record: %s", self.job_id, error)
-        silent = yield from self._journal.silent()
+        silent = yield from self._journal.find_silent_members()
         with self._lock:
             self._is_waiting, self._waiting_for = True, silent
 
@@ -500,7 +502,7 @@ class JobMaster:
         assert self._orders is not None
         if isinstance(event, Tick):
             event = Cancel(self._cancel) if self._cancel else event
-            self._see_to_the_journal()
+            self._schedule_write()
         if isinstance(event, _Shutdown):
             return False
         if isinstance(event, _Superseded):
@@ -516,18 +518,18 @@ class JobMaster:
             assert scheduler is not None
             assert journal is not None
             if isinstance(event, AttemptTaken) and not journal.expects_work:
-                journal.expect(len(scheduler.spec.splits), scheduler.spec.partitions)
+                journal.expect_tasks(len(scheduler.spec.splits), scheduler.spec.partitions)
             effects = scheduler.handle(event, self._around.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
                     self._ending = effect.ending
         if log.shows("DEBUG"):
-            told = "; ".join(map(_told, effects)) or "nothing"
-            log.debug("job %s: %s, so: %s", self.job_id, _told(event), told)
+            decisions = "; ".join(map(_describe, effects)) or "nothing"
+            log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
         for effect in effects:
-            self._do(effect)
+            self._execute(effect)
 
-    def _do(self, effect: Effect) -> None:
+    def _execute(self, effect: Effect) -> None:
         assert self._orders is not None
         if isinstance(effect, Start):
             self._orders.start(effect)
@@ -535,12 +537,12 @@ class JobMaster:
             self._orders.stop(effect)
         elif isinstance(effect, Commit):
             with self._lock:
-                self._unwritten = effect
-            self._see_to_the_journal()
+                self._pending_batch = effect
+            self._schedule_write()
         else:
             self._end()
 
-    def _see_to_the_journal(self) -> None:
+    def _schedule_write(self) -> None:
         """Renew the lease if that is due; otherwise write the waiting batch.
 
         The lease comes first, because a large job always has a batch to write. The renewal also
@@ -551,10 +553,10 @@ class JobMaster:
             assert journal is not None
             renew_s = journal.lease_s / RENEWALS_PER_LEASE
             due = self._around.clock.now_s() - journal.renewed_s >= renew_s
-            if self._writing or not (due or self._unwritten):
+            if self._writing or not (due or self._pending_batch):
                 return
             self._writing = True
-            batch = None if due else self._unwritten
+            batch = None if due else self._pending_batch
         self._around.run(Crew.WRITERS, self._write(journal, batch))
 
     def _write(self, journal: Journal, batch: Commit | None) -> Steps[None]:
@@ -581,23 +583,23 @@ class JobMaster:
             self._writing = False
             self._is_waiting, self._waiting_for = False, ()
             if batch is not None:
-                self._unwritten = None
-            waiting = self._unwritten is not None
+                self._pending_batch = None
+            waiting = self._pending_batch is not None
         if waiting:
-            self._see_to_the_journal()
+            self._schedule_write()
         if batch is not None:
-            yield from self._put_here(Committed(batch.number))
+            yield from self._put_and_work(Committed(batch.number))
 
 
-def _told(said: Event | Effect) -> str:
+def _describe(item: Event | Effect) -> str:
     """Describe an event or effect for the log, without any of the user's data."""
-    about = [getattr(said, name, "") for name in ("number", "attempt", "node", "reason")]
-    if isinstance(said, AttemptEnded):
-        about.append(type(said.outcome).__name__)
-    if isinstance(said, NodesKnown | TakenOver):
-        about += [f"{node.member} {node.slots}" for node in said.nodes]
-    if isinstance(said, TakenOver):
-        counted = (len(said.written.maps), len(said.written.finals))
-        running = [str(id_) for holding in said.holdings.values() for id_ in holding.attempts]
-        about += [f"{counted[0]} maps and {counted[1]} finals done", *running]
-    return " ".join([type(said).__name__, *(str(one) for one in about if one != "")])
+    details = [getattr(item, name, "") for name in ("number", "attempt", "node", "reason")]
+    if isinstance(item, AttemptEnded):
+        details.append(type(item.outcome).__name__)
+    if isinstance(item, NodesKnown | TakenOver):
+        details += [f"{node.member} {node.slots}" for node in item.nodes]
+    if isinstance(item, TakenOver):
+        counted = (len(item.written.maps), len(item.written.finals))
+        running = [str(id_) for holding in item.holdings.values() for id_ in holding.attempts]
+        details += [f"{counted[0]} maps and {counted[1]} finals done", *running]
+    return " ".join([type(item).__name__, *(str(detail) for detail in details if detail != "")])

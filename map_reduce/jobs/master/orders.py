@@ -33,7 +33,7 @@ class Orders:
         post: the node's post, which sends the orders of all its masters to one node together.
         me: the address to which nodes report attempts.
         timeout_s: the attempts' time limit if the job sets none.
-        heard: called with each answer, as an event.
+        on_event: called with each answer, as an event.
     """
 
     def __init__(
@@ -43,14 +43,14 @@ class Orders:
         spec: JobSpec,
         epoch: int,
         timeout_s: float,
-        heard: Callable[[Event], object],
+        on_event: Callable[[Event], object],
     ) -> None:
         self._post = post
         self._me = me
         self._spec = spec
         self._epoch = epoch
         self._timeout_s = spec.rules.timeout_s or timeout_s
-        self._heard = heard
+        self._on_event = on_event
 
     def start(self, effect: Start) -> None:
         """Send an order to start an attempt with the next :meth:`flush`."""
@@ -68,7 +68,7 @@ class Orders:
             priority=spec.rules.priority,
             profile=spec.rules.profile,
         )
-        answered = partial(self._answered, effect.attempt, effect.node)
+        answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)
 
     def stop(self, effect: Stop) -> None:
@@ -77,25 +77,27 @@ class Orders:
         node, attempt = effect.node.address, effect.attempt
         if not self._post.withdraw(node, attempt):
             order = StopAttempt(attempt, self._epoch)
-            self._post.put(node, order, order, partial(_stopped, effect))
+            self._post.put(node, order, order, partial(_on_stop_answer, effect))
 
     def flush(self) -> None:
         self._post.flush()
 
-    def _answered(self, attempt: AttemptId, node: Member, answer: Answer | ClusterError) -> None:
+    def _on_start_answer(
+        self, attempt: AttemptId, node: Member, answer: Answer | ClusterError
+    ) -> None:
         """Turn a node's answer to an order, or its silence, into an event."""
         if isinstance(answer, Done | Queued):
-            self._heard(AttemptTaken(attempt, node, isinstance(answer, Queued)))
+            self._on_event(AttemptTaken(attempt, node, isinstance(answer, Queued)))
         elif isinstance(answer, Busy):
-            self._heard(AttemptRefused(attempt, node, busy=True))
+            self._on_event(AttemptRefused(attempt, node, busy=True))
         else:
             reason = str(answer)
             if isinstance(answer, No):
                 reason = f"{node.address} refused it: {answer.reason}"
             log.info("%s did not take %s: %s", node, attempt, reason)
-            self._heard(AttemptRefused(attempt, node, busy=False, reason=reason))
+            self._on_event(AttemptRefused(attempt, node, busy=False, reason=reason))
 
 
-def _stopped(effect: Stop, answer: Answer | ClusterError) -> None:
-    if not isinstance(answer, Done):  # costs a slot some time; signs of life name it again
+def _on_stop_answer(effect: Stop, answer: Answer | ClusterError) -> None:
+    if not isinstance(answer, Done):  # costs a slot some time; heartbeats name it again
         log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)

@@ -53,8 +53,10 @@ class Masters:
         result_ttl_s: how long an ended job is kept for its client.
     """
 
-    def __init__(self, around: Surroundings, store: Specifications, *, result_ttl_s: float) -> None:
-        self._around = around
+    def __init__(
+        self, context: Surroundings, store: Specifications, *, result_ttl_s: float
+    ) -> None:
+        self._around = context
         self._result_ttl_s = result_ttl_s
         self._lock = threading.Lock()
         self._jobs: dict[str, JobMaster] = {}
@@ -62,7 +64,7 @@ class Masters:
         self._closed = False
         self._is_ticking = False
         self.watcher = Watcher(
-            around,
+            context,
             store,
             result_ttl_s=result_ttl_s,
             is_mine=lambda job_id: self._job(job_id) is not None,
@@ -72,7 +74,7 @@ class Masters:
     def submit(self, job_id: str, spec: BlockRef) -> Message:
         if self._closed:
             return No("this node is leaving")
-        if not self.watcher.over_here(job_id):
+        if not self.watcher.has_ended(job_id):
             self._begin(job_id, spec, 0)
         return Done()
 
@@ -80,11 +82,11 @@ class Masters:
         with self._lock:
             if job_id in self._jobs or self._closed:
                 return
-            job = JobMaster(self._around, job_id, spec, seen_epoch, self._left)
+            job = JobMaster(self._around, job_id, spec, seen_epoch, self._on_master_left)
             self._jobs[job_id] = job
         job.begin()
 
-    def _left(self, job: JobMaster, lease: Lease | None) -> None:
+    def _on_master_left(self, job: JobMaster, lease: Lease | None) -> None:
         with self._lock:
             if self._jobs.get(job.job_id) is job:
                 del self._jobs[job.job_id]
@@ -95,7 +97,7 @@ class Masters:
         self._around.changes.note(job.job_id)
 
     def of(self, job_id: str) -> JobMaster | Watcher:
-        """Who answers requests about a job: its master here, or the watcher."""
+        """Return the handler of requests about a job: its master here, or the watcher."""
         return self._job(job_id) or self.watcher
 
     def has_news(self, message: GetJob) -> bool:
@@ -139,23 +141,24 @@ class Masters:
         past = b""
         if job is not None:
             self._drop(job)
-            if (message := job.take_last_word()) is not None:
+            if (message := job.take_end_notice()) is not None:
                 past = message.past
-        self._around.tell_nodes(EndJob(job_id, blocks=True, past=past))
+        self._around.broadcast(EndJob(job_id, blocks=True, past=past))
 
     def _drop(self, job: JobMaster) -> None:
         job.drop()
         self._around.changes.note(job.job_id)
 
     def watched(self, message: WatchJobs) -> Message:
+        """Answer a watcher with this node's epoch for each of its jobs."""
         return JobsWatched(tuple(map(self.epoch_of, message.job_ids)))
 
     def epoch_of(self, job_id: str) -> int:
         """The epoch in which this node is or becomes master; else 0, ``OVER`` or ``CUT_OFF``."""
         job = self._job(job_id)
         if job is None:
-            return OVER if self.watcher.over_here(job_id) else 0
-        return job.epoch_in_force if job.ended_s is None else OVER
+            return OVER if self.watcher.has_ended(job_id) else 0
+        return job.current_epoch if job.ended_s is None else OVER
 
     def lines(self) -> tuple[JobLine, ...]:
         with self._lock:
@@ -208,7 +211,7 @@ class Masters:
             self._is_ticking = False
 
     def tell_of_ends(self) -> None:
-        """Tell all nodes of the jobs that have ended since the last call and are still kept."""
+        """Announce the jobs that have ended since the last call and are still kept."""
         with self._lock:
             ended = [job for job in self._jobs.values() if job.ended_s is not None]
         for job in ended:

@@ -59,7 +59,7 @@ from map_reduce.util.lazy import Log
 log = Log(__name__)
 
 
-VIEWS_MAX = 64
+ENDINGS_KEPT_MAX = 64
 """How many ended jobs' records to remember: those that were asked for last."""
 
 
@@ -76,11 +76,11 @@ JOBS_PER_S_MAX = 1000
 TTL_STAGGER_S = 5.0
 
 
-JOBS_PER_QUESTION_MAX = 1000
+JOBS_PER_REQUEST_MAX = 1000
 
 
 AGE_S_MIN = 60.0
-"""A job that ended longer ago did so before this node started or heard of it."""
+"""A job that ended longer ago did so before this node started or learnt of it."""
 
 
 TakeOver = Callable[[str, BlockRef, int], None]
@@ -95,7 +95,7 @@ class Specifications(Protocol):
     def ref_of(self, name: str) -> BlockRef | None: ...
 
 
-class _Watched(msgspec.Struct):
+class _WatchedJob(msgspec.Struct):
     """A watched job."""
 
     spec: BlockRef
@@ -113,7 +113,7 @@ class _Watched(msgspec.Struct):
     note: str = ""  # what happened to this node as its master
 
 
-_Deed = Callable[[str, _Watched, Birth], Steps[None]]
+_SlowWork = Callable[[str, _WatchedJob, Birth], Steps[None]]
 """Slow work for a job."""
 
 
@@ -126,22 +126,22 @@ class Watcher:
 
     def __init__(
         self,
-        around: Surroundings,
+        context: Surroundings,
         store: Specifications,
         *,
         result_ttl_s: float,
         is_mine: Callable[[str], bool],
         take_over: TakeOver,
     ) -> None:
-        self._around = around
+        self._around = context
         self._store = store
         self._result_ttl_s = result_ttl_s
         self._is_mine = is_mine
         self._take_over = take_over
         self._changed: deque[str] = deque()  # names of new and deleted blocks
         self._lock = threading.Lock()
-        self._jobs: dict[str, _Watched] = {}
-        self._views: OrderedDict[str, JobEnd] = OrderedDict()
+        self._jobs: dict[str, _WatchedJob] = {}
+        self._endings: OrderedDict[str, JobEnd] = OrderedDict()
         for ref in store.refs():
             self.changed(ref.name)
 
@@ -158,7 +158,7 @@ class Watcher:
                 job.ended_s = self._around.clock.now_s()
             if blocks:
                 self._jobs.pop(job_id, None)
-                self._views.pop(job_id, None)
+                self._endings.pop(job_id, None)
 
     def left(self, job_id: str, lease: Lease | None, note: str) -> None:
         """Note that this node is not the job's master. ``lease`` names the master, if known."""
@@ -166,19 +166,19 @@ class Watcher:
             job = self._jobs.get(job_id)
             if job is not None and lease is not None:
                 job.note = note
-                job.watch.lost(lease, self._around.clock.now_s())
+                job.watch.note_other_master(lease, self._around.clock.now_s())
 
     def status(self, message: GetJob) -> Message:
         """The status of a job whose master is another node, as far as it is known here."""
-        self._note_changes()
+        self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(message.job_id)
             if job is None:
                 return NoJob(message.job_id)
             lease = job.watch.lease
-            ending = self._views.get(message.job_id)
+            ending = self._endings.get(message.job_id)
             if ending is None and (job.ended_s is not None or job.birth is None):
-                self._start(message.job_id, job, self._look)
+                self._start(message.job_id, job, self._read_record)
                 if not job.waiting_for:
                     return Busy()
             shown = ending or JobEnd(job.progress)
@@ -204,11 +204,11 @@ class Watcher:
     def hear(self, report: AttemptReport | AttemptsRunning) -> Answer:
         """Answer a report to a master that is not here."""
         job_id = job_of(report)
-        return JobOver(job_id) if self.over_here(job_id) else NoJob(job_id)
+        return JobOver(job_id) if self.has_ended(job_id) else NoJob(job_id)
 
     def cancel(self, job_id: str, reason: str, *, release: bool = False) -> bool:
         """Ask for a job's end in its record, soon. Returns False if the job is unknown here."""
-        self._note_changes()
+        self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(job_id)
             if job is None:
@@ -224,7 +224,7 @@ class Watcher:
             job = self._jobs.get(job_id)
             return job is not None and (job.watch.lease.epoch > 0 or job.ended_s is not None)
 
-    def over_here(self, job_id: str) -> bool:
+    def has_ended(self, job_id: str) -> bool:
         """Whether this node knows that the job has ended."""
         with self._lock:
             job = self._jobs.get(job_id)
@@ -253,57 +253,59 @@ class Watcher:
 
     def step(self) -> None:
         """Run one round: check masters and ended jobs. Called by one thread."""
-        self._note_changes()
+        self._apply_block_changes()
         now_s = self._around.clock.now_s()
-        questions: dict[Member, list[str]] = {}
+        by_master: dict[Member, list[str]] = {}
         with self._lock:
             for job_id, job in list(self._jobs.items()):
                 if job.busy or self._is_mine(job_id):
                     continue
                 if job.ended_s is not None:
-                    self._see_to_ended(job_id, job, now_s)
+                    self._check_ended(job_id, job, now_s)
                     continue
                 if job.release and job.waiting_for:
                     self._delete(job_id, job)  # the record may never have a majority again
                     continue
                 if job.cancel:
-                    self._start(job_id, job, self._leave_word)
+                    self._start(job_id, job, self._write_cancellation)
                     continue
-                self._see_to(job_id, job, now_s)
+                self._check_master(job_id, job, now_s)
                 master = job.watch.lease.master
                 if master is not None and not job.busy:
-                    questions.setdefault(master, []).append(job_id)
-        for master, job_ids in questions.items():
-            for start in range(0, len(job_ids), JOBS_PER_QUESTION_MAX):
-                batch = job_ids[start : start + JOBS_PER_QUESTION_MAX]
-                self._around.driver.start(Crew.SENDERS, self._ask(master, batch))
+                    by_master.setdefault(master, []).append(job_id)
+        for master, job_ids in by_master.items():
+            for start in range(0, len(job_ids), JOBS_PER_REQUEST_MAX):
+                batch = job_ids[start : start + JOBS_PER_REQUEST_MAX]
+                self._around.driver.start(Crew.SENDERS, self._poll_master(master, batch))
 
-    def _see_to(self, job_id: str, job: _Watched, now_s: float) -> None:
-        if job.watch.is_at_peace:
+    def _check_master(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
+        if job.watch.has_live_master:
             return  # no look at the ring: there can be thousands of jobs
         rank = self._rank(job_id, job.watch.lease.master)
         step = job.watch.step(now_s, rank, self._around.me.allowance_s)
         if step is WatchStep.READ:
-            self._start(job_id, job, self._look)
+            self._start(job_id, job, self._read_record)
         elif step is WatchStep.TAKE:
             master, epoch = job.watch.lease.master, job.watch.lease.epoch
             log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
             self._take_over(job_id, job.spec, epoch)
 
-    def _see_to_ended(self, job_id: str, job: _Watched, now_s: float) -> None:
+    def _check_ended(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         assert job.ended_s is not None
         if job.birth is None and now_s - job.ended_s > TTL_STAGGER_S:
-            self._start(job_id, job, self._look)  # to learn how long to keep it
+            self._start(job_id, job, self._read_record)  # to learn how long to keep it
             return
         first_s = job.ended_s + (job.result_ttl_s or self._result_ttl_s) + TTL_STAGGER_S
         if job.release or (
             now_s > first_s and now_s > first_s + TTL_STAGGER_S * self._rank(job_id, None)
         ):
             self._delete(job_id, job)
-            job.ended_s = now_s  # this node hears it too and forgets the job, or tries again
+            job.ended_s = (
+                now_s  # this node gets the message too and forgets the job, or tries again
+            )
 
-    def _delete(self, job_id: str, job: _Watched) -> None:
-        self._around.tell_nodes(EndJob(job_id, blocks=True))
+    def _delete(self, job_id: str, job: _WatchedJob) -> None:
+        self._around.broadcast(EndJob(job_id, blocks=True))
         job.release = False
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
@@ -316,7 +318,7 @@ class Watcher:
             if node.member not in (me, silent)
         )
 
-    def _note_changes(self) -> None:
+    def _apply_block_changes(self) -> None:
         while self._changed:
             try:
                 job_id = self._changed.popleft()
@@ -328,15 +330,15 @@ class Watcher:
                     self._jobs.pop(job_id, None)
                 elif job_id not in self._jobs:
                     watch = JobWatch(self._around.lease_s, self._around.clock.now_s())
-                    self._jobs[job_id] = _Watched(ref, watch)
+                    self._jobs[job_id] = _WatchedJob(ref, watch)
 
-    def _start(self, job_id: str, job: _Watched, call: _Deed) -> None:
+    def _start(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> None:
         """Start slow work for a job, unless some is under way. Call with the lock held."""
         if not job.busy:
             job.busy = True
             self._around.driver.start(Crew.WRITERS, self._work(job_id, job, call))
 
-    def _work(self, job_id: str, job: _Watched, call: _Deed) -> Steps[None]:
+    def _work(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> Steps[None]:
         failed = False
         try:
             birth = yield from self._birth(job_id, job)
@@ -354,7 +356,7 @@ class Watcher:
             with self._lock:
                 job.busy, job.failed = False, failed
 
-    def _birth(self, job_id: str, job: _Watched) -> Steps[Birth]:
+    def _birth(self, job_id: str, job: _WatchedJob) -> Steps[Birth]:
         if job.birth is None:
             spec = yield from read_specification(job.spec)
             birth = Birth.decode(spec.birth, job_id)
@@ -364,30 +366,32 @@ class Watcher:
             return birth
         return job.birth
 
-    def _look(self, job_id: str, job: _Watched, birth: Birth) -> Steps[None]:
+    def _read_record(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
         """Read the job's record."""
-        state = yield from self._state(birth.record())
+        state = yield from self._read_state(birth.record())
         lease = Lease.decode(state.value)
         if state.deleted:
             yield from tell(self._around.me.member, EndJob(job_id, blocks=True))
             return
         past = past_of_record(job_id, state.value)
         if past is not None:
-            self._around.note_past(past)  # its master may have died before it told any node
-        found = JobState.decode(lease.payload)
-        ending = None if found.ending is None else (yield from self._with_parts(found.ending))
+            self._around.note_past(past)  # its master may have died before it notified any node
+        job_state = JobState.decode(lease.payload)
+        ending = (
+            None if job_state.ending is None else (yield from self._load_parts(job_state.ending))
+        )
         now_s = self._around.clock.now_s()
         with self._lock:
             job.waiting_for = ()
-            job.watch.read(lease, state.version, now_s)
+            job.watch.note_record(lease, state.version, now_s)
             if ending is None:
                 return
             job.ended_s = now_s - _age_s(ending) if job.ended_s is None else job.ended_s
-            self._views[job_id] = ending
-            while len(self._views) > VIEWS_MAX:
-                self._views.popitem(last=False)
+            self._endings[job_id] = ending
+            while len(self._endings) > ENDINGS_KEPT_MAX:
+                self._endings.popitem(last=False)
 
-    def _state(self, record: Record) -> Steps[RecordState]:
+    def _read_state(self, record: Record) -> Steps[RecordState]:
         """The record's state. An ended job's is final, so this node's copy will do if too few
         members answer."""
         try:
@@ -399,18 +403,18 @@ class Watcher:
             return msgspec.structs.replace(record.at_birth, value=value, version=1)
         return state
 
-    def _with_parts(self, ending: JobEnd) -> Steps[JobEnd]:
+    def _load_parts(self, ending: JobEnd) -> Steps[JobEnd]:
         if ending.parts_ref is None:
             return ending
         parts = decode_parts((yield FetchBlock(ending.parts_ref)))
         return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
 
-    def _leave_word(self, job_id: str, job: _Watched, birth: Birth) -> Steps[None]:
-        """Tell the job's master, now or later, through the record that the job must end."""
+    def _write_cancellation(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
+        """Write to the job's record that it must end. Its present or next master reads that."""
         reason = job.cancel
 
-        def payload(found: bytes) -> bytes | None:
-            state = JobState.decode(found)
+        def payload(stored: bytes) -> bytes | None:
+            state = JobState.decode(stored)
             if state.cancel or state.ending is not None:
                 return None
             return msgspec.structs.replace(state, cancel=reason).encode()
@@ -419,7 +423,7 @@ class Watcher:
         with self._lock:
             job.cancel = ""
 
-    def _ask(self, master: Member, job_ids: list[str]) -> Steps[None]:
+    def _poll_master(self, master: Member, job_ids: list[str]) -> Steps[None]:
         message = WatchJobs(tuple(job_ids))
         epochs: Iterable[int | None]
         try:
@@ -438,9 +442,9 @@ class Watcher:
                 if epoch == OVER:
                     job.ended_s = now_s if job.ended_s is None else job.ended_s
                 elif epoch and epoch != CUT_OFF:
-                    job.watch.heard(epoch, now_s)
+                    job.watch.note_answer(epoch, now_s)
                 else:
-                    job.watch.unheard(denied=epoch == 0)
+                    job.watch.note_silence(denied=epoch == 0)
 
 
 def _age_s(ending: JobEnd) -> float:

@@ -40,19 +40,20 @@ from map_reduce.jobs.scheduling.stored import (
 from map_reduce.jobs.scheduling.tasks import FinalTask, MapTask, Task
 
 GATHER_S = 0.5
-
+"""A batch is due when its oldest entry has waited this long."""
 
 GATHERED_MAX = 64
+"""A batch is also due when it has this many results."""
 
 
 class Commits:
-    """The batch that collects and the batch that is being written."""
+    """Collects the next batch while the previous one is being written."""
 
     def __init__(self) -> None:
         self.in_flight: Commit | None = None
         self._maps: dict[Task, None] = {}
         self._finals: dict[Task, None] = {}
-        self._troubles: dict[Task, None] = {}
+        self._failed_tasks: dict[Task, None] = {}
         self._cuts = False
         self._since_s = 0.0  # when the oldest of them was added
         self._number = 0
@@ -77,10 +78,10 @@ class Commits:
     def failed(self, task: Task, now_s: float) -> None:
         """Add a task with an attempt that failed through its own fault."""
         self._note(now_s)
-        self._troubles[task] = None
+        self._failed_tasks[task] = None
 
     def _note(self, now_s: float) -> None:
-        if not (self._maps or self._finals or self._troubles):
+        if not (self._maps or self._finals or self._failed_tasks):
             self._since_s = now_s
 
     def lost(self, task: MapTask) -> None:
@@ -98,7 +99,7 @@ class Commits:
     def _clear(self) -> None:
         self._maps.clear()
         self._finals.clear()
-        self._troubles.clear()
+        self._failed_tasks.clear()
         self._cuts = False
 
     def is_due(self, ledger: Ledger, ending: JobEnd | None, now_s: float) -> bool:
@@ -107,7 +108,7 @@ class Commits:
             return False
         if ending is not None:
             return True
-        if not (self._maps or self._finals or self._troubles or self._cuts):
+        if not (self._maps or self._finals or self._failed_tasks or self._cuts):
             return False
         waited_for = not (ledger.maps_missing or self.maps_written)  # by reduce tasks
         return waited_for or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
@@ -117,7 +118,7 @@ class Commits:
         self._number += 1
         shards: list[tuple[str, Shard]] = []
         size = maps_per_shard(ledger.partitions)
-        changed = dict.fromkeys((*self._maps, *self._finals, *self._troubles))
+        changed = dict.fromkeys((*self._maps, *self._finals, *self._failed_tasks))
         maps = [task.index for task in changed if isinstance(task, MapTask)]
         finals = [task.index for task in changed if not isinstance(task, MapTask)]
         for number in dict.fromkeys(index // size for index in maps):
@@ -183,14 +184,14 @@ def final_wins(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
 
 
 def troubles(tasks: Iterable[Task]) -> tuple[Trouble, ...]:
-    """What failed attempts have shown about these tasks, as far as there is room."""
-    told, room = [], TROUBLES_BYTES_MAX
+    """Return the failure histories of these tasks, as many as fit into a shard."""
+    histories, room = [], TROUBLES_BYTES_MAX
     for task in tasks:
         if task.endings or task.known_bad:
             index, first = task.place
-            trouble = Trouble(task.phase, index, task.endings, task.known_bad, first)
-            room -= trouble.size_bytes
+            history = Trouble(task.phase, index, task.endings, task.known_bad, first)
+            room -= history.size_bytes
             if room < 0:
                 break
-            told.append(trouble)
-    return tuple(told)
+            histories.append(history)
+    return tuple(histories)

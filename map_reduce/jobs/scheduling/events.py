@@ -35,7 +35,7 @@ class Written(NamedTuple):
     cuts: tuple[int, ...] | None
     maps: tuple[MapWin, ...]
     finals: tuple[FinalWin, ...]
-    troubles: tuple[Trouble, ...] = ()
+    failure_histories: tuple[Trouble, ...] = ()
 
 
 class TakenOver(msgspec.Struct, frozen=True):

@@ -45,7 +45,7 @@ def gave_up(task: Task, last: Failure) -> Failure:
 
 
 def repeated(task: Task, last: Failure) -> Failure:
-    """The task failed twice in the same way."""
+    """The failure of a task that failed twice in the same way."""
     tries = " and ".join(
         f"attempt {ending.attempt.number + 1} on {ending.node}" for ending in task.endings
     )
@@ -74,17 +74,17 @@ def _named_nodes(addresses: Sequence[Address]) -> str:
 
 
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
-    """More input records or keys were left out than the job allows."""
-    told = f"{excess} left out (on_bad_record). The first ones:{_listed(skipped)}"
-    return Failure(BadRecordsError.__name__, told)
+    """The failure of a job that left out more input records or keys than it allows."""
+    message = f"{excess} left out (on_bad_record). The first ones:{_listed(skipped)}"
+    return Failure(BadRecordsError.__name__, message)
 
 
-def with_those_before(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
+def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     """An attempt left out too much; add what other tasks have left out."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
-    told = f"{last.message}\nOther tasks had already left out, among others:{_listed(skipped)}"
-    return Failure(last.kind, told, output=last.output)
+    message = f"{last.message}\nOther tasks had already left out, among others:{_listed(skipped)}"
+    return Failure(last.kind, message, output=last.output)
 
 
 def _listed(skipped: Sequence[BadRecord]) -> str:
@@ -112,7 +112,7 @@ def no_node(seconds: float) -> Failure:
 
 
 def all_refuse(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
-    """No node has accepted a task for ``seconds``."""
+    """The failure of a job whose tasks no node has accepted for ``seconds``."""
     last = ""
     if last_refusal is not None:
         node, reason = last_refusal
@@ -125,7 +125,7 @@ def all_refuse(seconds: float, last_refusal: tuple[Member, str] | None) -> Failu
 
 
 def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
-    """For ``seconds``, none of the nodes that see the file at ``path`` has been in the ring."""
+    """The failure if no node that sees the file ``path`` has been in the ring for ``seconds``."""
     names = _named_nodes(readers)
     return Failure(
         InputMissingError.__name__,

@@ -13,7 +13,7 @@ from itertools import pairwise
 from operator import add, sub
 
 from map_reduce.jobs.scheduling.partitioning import (
-    PARTED_CELLS_MAX,
+    DIVIDED_CELLS_MAX,
     PARTITIONS_PER_SLOT,
     group_partitions,
     reduce_tasks_max,
@@ -97,10 +97,10 @@ class Ledger:
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
         """The tasks of the splits first … last - 1, in input order."""
         heads = self.maps if last is None and not first else self.maps[first:last]
-        return _with_parts(heads) if self.is_parted else heads
+        return _with_parts(heads) if self.is_divided else heads
 
     @property
-    def is_parted(self) -> bool:
+    def is_divided(self) -> bool:
         """Whether any split has several tasks."""
         return bool(self._parts)
 
@@ -115,7 +115,7 @@ class Ledger:
         counters = sum(10 + len(name) for name in self.tally.counters)
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
-        of_memory = PARTED_CELLS_MAX // self.partitions - self.maps_total
+        of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
         return max(0, min(of_shard - maps_per_shard(self.partitions), of_memory))
 
     def _shard_of(self, task: MapTask) -> int:
@@ -124,7 +124,7 @@ class Ledger:
     def part(self, task: MapTask, at: int, kept_bytes: int) -> MapTask:
         """Cut a map task that is not committed before input record ``at`` of its split. Returns the
         new task for the rest."""
-        rest = task.parted(at, kept_bytes)
+        rest = task.divide(at, kept_bytes)
         self._parts[rest.index, rest.first] = rest
         self._parts_in_shard[self._shard_of(task)] += 1
         self.maps_missing += 1
@@ -227,33 +227,33 @@ class Ledger:
         return may_reduce and isinstance(outcome, ReduceOutput)
 
     def commit(
-        self, task: Task, winner: AttemptId, node: Member, made: MapOutput | ReduceOutput
+        self, task: Task, winner: AttemptId, node: Member, output: MapOutput | ReduceOutput
     ) -> Task:
-        """Make this attempt's output count. ``made`` fits the task.
+        """Make this attempt's output count. ``output`` fits the task.
 
         Returns the task, or the one that replaces it if a map task has also reduced.
         """
-        if isinstance(task, MapTask) and isinstance(made, ReduceOutput):
-            task = self._done_at_once(task)
+        if isinstance(task, MapTask) and isinstance(output, ReduceOutput):
+            task = self._promote_to_whole(task)
         task.step(TaskStep.COMMITTED)
         task.winner = winner
-        tally = self.tally.add(task.phase, task.place, made.tally)
-        if isinstance(task, MapTask) and isinstance(made, MapOutput):
-            task.output = StoredOutput(node, made.name, made.sizes, made.counts, tally)
+        tally = self.tally.add(task.phase, task.place, output.tally)
+        if isinstance(task, MapTask) and isinstance(output, MapOutput):
+            task.output = StoredOutput(node, output.name, output.sizes, output.counts, tally)
             task.settled = True
-            self.partition_bytes = list(map(add, self.partition_bytes, made.sizes))
+            self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1
-            self.records += made.counts.records_in
-        elif isinstance(task, FinalTask) and isinstance(made, ReduceOutput):
-            task.part, task.tally = made.part, tally
-            task.winner_node, task.counts = node, made.counts
-            self.keys += made.part.records
+            self.records += output.counts.records_in
+        elif isinstance(task, FinalTask) and isinstance(output, ReduceOutput):
+            task.part, task.tally = output.part, tally
+            task.winner_node, task.counts = node, output.counts
+            self.keys += output.part.records
             if isinstance(task, WholeTask):
-                self.records += made.counts.records_in
+                self.records += output.counts.records_in
             self.finals_missing -= 1
         return task
 
-    def _done_at_once(self, task: MapTask) -> WholeTask:
+    def _promote_to_whole(self, task: MapTask) -> WholeTask:
         """Replace the job's only map task, which has also reduced, by the job's only final task."""
         whole = WholeTask(task.index, task.state, attempts_begun=task.attempts_begun)
         whole.endings, whole.known_bad, whole.losses = task.endings, task.known_bad, task.losses

@@ -35,13 +35,13 @@ class Losses:
         ledger: Ledger,
         nodes: Nodes,
         commits: Commits,
-        account: ProgressCount,
+        progress: ProgressCount,
         losses_max: int,
     ) -> None:
         self._ledger = ledger
         self._nodes = nodes
         self._commits = commits
-        self._account = account
+        self._progress = progress
         self._losses_max = losses_max
 
     def count(self, task: Task, why: str) -> Failure | None:
@@ -49,8 +49,8 @@ class Losses:
         task.losses += 1
         return lost_too_often(task, why) if task.losses > self._losses_max else None
 
-    def told(self, attempt: Attempt, sources: Sequence[Source]) -> str:
-        """Say why a reduce attempt is lost."""
+    def note_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
+        """Note that a reduce attempt could not use these sources. Returns the reason as text."""
         task, at = attempt.task, attempt.node.member
         if task.losses:
             task.avoid |= {at}
@@ -83,7 +83,7 @@ class Losses:
                 output = self._ledger.lose_output(task)
                 self._commits.lost(task)
                 del node.outputs[task]
-                self._account.take_back(output.counts)
+                self._progress.take_back(output.counts)
                 if self._nodes.get(node.member):
                     task.avoid |= {node.member}
                 yield task

@@ -32,7 +32,7 @@ CELLS_MAX = 1 << 24
 """The limit of splits x partitions. The scheduler keeps 8 bytes for each."""
 
 
-PARTED_CELLS_MAX = 2 * CELLS_MAX
+DIVIDED_CELLS_MAX = 2 * CELLS_MAX
 """The same limit if splits with slow input records were divided into several tasks."""
 
 
@@ -76,8 +76,8 @@ def check_cut(splits: int, partitions: int) -> None:
 def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
     """The largest useful number of reduce tasks for this many bytes from so many map tasks."""
     long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
-    long_ones = total_bytes // long_bytes // max(1, slots)
-    per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_ones, LONG_REDUCE_TASKS_PER_SLOT))
+    long_tasks = total_bytes // long_bytes // max(1, slots)
+    per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_tasks, LONG_REDUCE_TASKS_PER_SLOT))
     wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
     if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:
@@ -106,12 +106,12 @@ def group_partitions(sizes: Sequence[int], tasks_max: int) -> tuple[tuple[int, i
 def _fill(sizes: Sequence[int], capacity: int) -> list[tuple[int, int]]:
     """The fewest ranges that have at most ``capacity`` bytes or one non-empty partition each."""
     ranges: list[tuple[int, int]] = []
-    first = held = 0
+    first = filled = 0
     for index, size in enumerate(sizes):
-        if held and size and held + size > capacity:
+        if filled and size and filled + size > capacity:
             ranges.append((first, index))
             first = index
-            held = 0
-        held += size
+            filled = 0
+        filled += size
     ranges.append((first, len(sizes)))
     return ranges

@@ -24,13 +24,13 @@ QUEUED_MAX = 1
 
 
 QUEUED_PER_SLOT_MAX = 2
-"""The same for each slot, if tasks are brisk: they end faster than a report and an order travel."""
+"""The same for each slot, if tasks are short: they end faster than a report and an order travel."""
 
 
-BRISK_S = 0.05
+SHORT_TASK_S = 0.05
 
 
-PACE_WEIGHT = 0.25
+TASK_TIME_WEIGHT = 0.25
 
 
 _NOWHERE, _FREE, _SPARE, _RESTING = -1, 0, 2, 4
@@ -56,7 +56,7 @@ class Nodes:
         # Dicts are used as ordered sets, so that runs can be repeated exactly.
         self._groups: tuple[dict[NodeState, None], ...] = ({}, {}, {}, {}, {})
         self._usual_s: float | None = None  # how long a task has usually taken lately
-        self.brisk = False
+        self.has_short_tasks = False
         self.slots_total = 0
         self.readers_alive = 0
 
@@ -77,9 +77,9 @@ class Nodes:
 
         If a node was restarted at the same address, only its latest start counts.
         """
-        lives = sorted(listed, key=lambda node: node.member)
+        ordered = sorted(listed, key=lambda node: node.member)
         current = {
-            node.member: node.slots for node in {n.member.address: n for n in lives}.values()
+            node.member: node.slots for node in {n.member.address: n for n in ordered}.values()
         }
         gone = [node for node in self if node.member not in current]
         for node in gone:
@@ -100,19 +100,21 @@ class Nodes:
         self.readers_alive = sum(node.reader and node.slots > 0 for node in self)
         return gone
 
-    def paced(self, seconds: float) -> None:
+    def note_task_time(self, seconds: float) -> None:
         """Note how long a task has taken."""
         usual_s = seconds if self._usual_s is None else self._usual_s
-        self._usual_s = usual_s + PACE_WEIGHT * (seconds - usual_s)
-        brisk = self._usual_s < BRISK_S * (2 if self.brisk else 1)  # 2: hysteresis
-        if brisk != self.brisk:
-            self.brisk = brisk
+        self._usual_s = usual_s + TASK_TIME_WEIGHT * (seconds - usual_s)
+        are_short = self._usual_s < SHORT_TASK_S * (
+            2 if self.has_short_tasks else 1
+        )  # 2: hysteresis
+        if are_short != self.has_short_tasks:
+            self.has_short_tasks = are_short
             for node in self:
                 self.place(node)
 
     def queued_max(self, node: NodeState) -> int:
         """How many attempts can wait in the node's queue."""
-        return QUEUED_PER_SLOT_MAX * node.slots if self.brisk else QUEUED_MAX
+        return QUEUED_PER_SLOT_MAX * node.slots if self.has_short_tasks else QUEUED_MAX
 
     def place(self, node: NodeState) -> None:
         """Move the node to the group where it belongs now."""
@@ -143,14 +145,14 @@ class Nodes:
 
     def with_room(self, readers_only: bool, queueing: bool) -> list[NodeState]:
         """Nodes with a free slot. With ``queueing``, also nodes with room in their queue."""
-        found = list(self._groups[_FREE + True])
+        candidates = list(self._groups[_FREE + True])
         if not readers_only:
-            found += self._groups[_FREE]
+            candidates += self._groups[_FREE]
         if queueing:
-            found += self._groups[_SPARE + True]
+            candidates += self._groups[_SPARE + True]
             if not readers_only:
-                found += self._groups[_SPARE]
-        return found
+                candidates += self._groups[_SPARE]
+        return candidates
 
     def awake(self) -> Iterator[NodeState]:
         """Nodes with slots that are not resting, with or without room."""

@@ -29,7 +29,7 @@ from map_reduce.messages.identifiers import Member
 
 
 def restore(
-    ledger: Ledger, nodes: Nodes, account: ProgressCount, spec: JobSpec, event: TakenOver
+    ledger: Ledger, nodes: Nodes, progress: ProgressCount, spec: JobSpec, event: TakenOver
 ) -> None:
     """Fill an empty ledger. ``nodes`` are those that the event lists."""
     written = event.written
@@ -39,8 +39,8 @@ def restore(
         if task is None:
             continue  # it overlaps another win, which must not happen; a new run is right
         task.step(TaskStep.STARTED)
-        made = MapOutput(win.name, win.sizes, win.counts, win.tally)
-        ledger.commit(task, win.attempt(spec.job_id), win.node, made)
+        output = MapOutput(win.name, win.sizes, win.counts, win.tally)
+        ledger.commit(task, win.attempt(spec.job_id), win.node, output)
     if written.cuts is not None:
         ledger.cut_reduce(written.cuts)
     for won in written.finals:
@@ -48,19 +48,21 @@ def restore(
         final.step(TaskStep.STARTED)
         attempt = AttemptId(spec.job_id, final.phase, won.task, won.number, won.epoch)
         ledger.commit(final, attempt, won.node, ReduceOutput(won.part, won.counts, won.tally))
-    for trouble in written.troubles:
-        known = ledger.task_at(trouble.phase, trouble.task, trouble.first)
+    for history in written.failure_histories:
+        known = ledger.task_at(history.phase, history.task, history.first)
         if known is not None:
-            known.endings, known.known_bad = trouble.endings, trouble.known_bad
-            known.avoid = frozenset(ending.node for ending in trouble.endings)
+            known.endings, known.known_bad = history.endings, history.known_bad
+            known.avoid = frozenset(ending.node for ending in history.endings)
     _find_outputs(ledger, nodes, event)
     for committed in (*ledger.map_tasks(), *ledger.finals):
         if committed.winner is not None and not isinstance(committed, ReduceTask):
-            account.add(ledger.counts_of(committed))
+            progress.add(ledger.counts_of(committed))
 
 
 def _find_outputs(ledger: Ledger, nodes: Nodes, event: TakenOver) -> None:
-    lost = {(at, key.task, key.first) for at, one in event.holdings.items() for key in one.lost}
+    lost = {
+        (at, key.task, key.first) for at, holding in event.holdings.items() for key in holding.lost
+    }
     for task in ledger.map_tasks():
         if task.output is None:
             continue
@@ -73,10 +75,10 @@ def _find_outputs(ledger: Ledger, nodes: Nodes, event: TakenOver) -> None:
 
 
 def adopt(
-    ledger: Ledger, nodes: Nodes, flights: Flights, event: TakenOver, now_s: float
+    ledger: Ledger, nodes: Nodes, running: Flights, event: TakenOver, now_s: float
 ) -> Iterator[tuple[AttemptId, Member]]:
     """Put the nodes' running attempts in flight. Yields those that are no longer needed."""
-    for id_, end, member in sorted(_held(event), key=_length):
+    for id_, end, member in sorted(_running_attempts(event), key=_length):
         node = nodes.get(member)
         if id_.phase == MapTask.phase:
             task: Task | None = ledger.part_of(id_.task, id_.first, end)
@@ -84,21 +86,21 @@ def adopt(
             task = ledger.task_of(id_)
         if node is None or task is None or not _is_wanted(task, id_, node):
             yield id_, member
-        elif id_ not in flights.attempts:
-            flights.begin(id_, task, node, ledger.size_bytes(task), now_s).taken = True
+        elif id_ not in running.attempts:
+            running.begin(id_, task, node, ledger.size_bytes(task), now_s).taken = True
 
 
-def _held(event: TakenOver) -> Iterator[tuple[AttemptId, int | None, Member]]:
+def _running_attempts(event: TakenOver) -> Iterator[tuple[AttemptId, int | None, Member]]:
     """The attempts that nodes run, each with the input record before which it ends."""
     for node, holding in event.holdings.items():
         for id_, end in zip_longest(holding.attempts, holding.ends):
             yield id_, end, node
 
 
-def _length(held: tuple[AttemptId, int | None, Member]) -> float:
+def _length(running: tuple[AttemptId, int | None, Member]) -> float:
     """The number of input records. If attempts overlap, as after a lost message, the shorter ones
     continue: they are the later ones."""
-    id_, end, _ = held
+    id_, end, _ = running
     return math.inf if end is None else end - id_.first
 
 

@@ -31,7 +31,7 @@ from map_reduce.jobs.scheduling.job_failures import (
     repeated,
     too_many_bad,
     too_many_counters,
-    with_those_before,
+    with_earlier_skips,
     with_unfit_nodes,
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
@@ -47,7 +47,7 @@ KNOWN_BAD_MAX = 100
 
 
 class Blame:
-    """Judges the failures and left-out input records of one job.
+    """Decides for one job whether to retry a task, leave out a record, or fail.
 
     Args:
         attempts_max: how many attempts at a task can fail through their own fault.
@@ -63,7 +63,7 @@ class Blame:
         """Note an attempt's failure. Returns the job's failure, or None to try again."""
         task, suspect = attempt.task, failed.suspect
         if not failed.retry:
-            return with_those_before(failed.failure, self._ledger.tally.shown().skipped)
+            return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
         if failed.doubtful:
             if self._gains_evidence(task, node, failed):
@@ -75,8 +75,8 @@ class Blame:
                 task.last_crash = suspect = furthest(suspect, task.last_crash or suspect)
             if self._fit_nodes(task):
                 return None
-        if self._rules.skips and suspect is not None and is_convicted(task, suspect):
-            return self._convict(task, suspect)
+        if self._rules.skips and suspect is not None and should_skip(task, suspect):
+            return self._skip_record(task, suspect)
         if repeats(task, failed):
             return with_unfit_nodes(task, repeated(task, failed.failure))
         task.endings = (*task.own_endings, Ending(attempt.id, node, failed.failure.kind, suspect))
@@ -101,12 +101,12 @@ class Blame:
         task.evidence = evidence.concluded()
         return len(evidence.confirmed) < len(task.evidence.confirmed) <= DOUBTFUL_MAX
 
-    def _convict(self, task: Task, suspect: Suspect) -> Failure | None:
+    def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
         task.endings, task.unfit, task.last_crash = (), frozenset(), None
         if any(_same(suspect, known) for known in task.known_bad):
             return None  # by an attempt that began before this was known, such as a backup
         task.known_bad += (suspect,)
-        known = [convicted.bad for convicted in task.known_bad]
+        known = [skipped_record.bad for skipped_record in task.known_bad]
         if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
             return self._too_many(known)
         if len(known) > KNOWN_BAD_MAX:
@@ -136,8 +136,8 @@ class Blame:
         """
         rules, ledger = self._rules, self._ledger
         tally = ledger.tally
-        if too_much := tally.too_much():
-            return too_many_counters(too_much)
+        if counter_problem := tally.counter_problem():
+            return too_many_counters(counter_problem)
         if not rules.skips or not tally.skipped:
             return None
         mapped = not ledger.maps_missing
@@ -151,8 +151,8 @@ class Blame:
             if whole and skipped > rules.skips_share_max * total:
                 part = f"{skipped} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
-                told = tally.shown().skipped
-                return too_many_bad(f"{part} cannot be processed, and {allowed}", told)
+                examples = tally.shown().skipped
+                return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
         return None
 
     def _too_many(self, known: Sequence[BadRecord]) -> Failure:
@@ -162,7 +162,7 @@ class Blame:
         return too_many_bad(f"{many}, and {limit}", [*tally.shown().skipped, *known])
 
 
-def is_convicted(task: Task, suspect: Suspect) -> bool:
+def should_skip(task: Task, suspect: Suspect) -> bool:
     """Whether to leave the input record out from now on."""
     if suspect.position < 0:
         return False  # for example if a combiner raised: there is no record to leave out
@@ -180,5 +180,5 @@ def repeats(task: Task, failed: Failed) -> bool:
     return any(other is not None and other.cause == suspect.cause for other in before)
 
 
-def _same(one: Suspect, other: Suspect | None) -> bool:
-    return other is not None and (one.phase, one.position) == (other.phase, other.position)
+def _same(suspect: Suspect, other: Suspect | None) -> bool:
+    return other is not None and (suspect.phase, suspect.position) == (other.phase, other.position)

@@ -18,10 +18,10 @@ TAKEN_S = 1.0
 class Flights:
     """Keeps each attempt in three places: here, at its task and at its node."""
 
-    def __init__(self, nodes: Nodes, account: ProgressCount) -> None:
+    def __init__(self, nodes: Nodes, progress: ProgressCount) -> None:
         self.attempts: dict[AttemptId, Attempt] = {}
         self._nodes = nodes
-        self._account = account
+        self._progress = progress
 
     def begin(
         self, id_: AttemptId, task: Task, node: NodeState, size_bytes: int, now_s: float
@@ -64,12 +64,12 @@ class Flights:
         if running.bytes_in > attempt.bytes_done:
             attempt.bytes_done, attempt.progressed_s = running.bytes_in, now_s
         if not isinstance(attempt.task, ReduceTask):
-            self._account.take_back(attempt.counts)
+            self._progress.take_back(attempt.counts)
             attempt.counts = Counts(
                 max(attempt.counts.records_in, running.records),
                 max(attempt.counts.bytes_in, running.bytes_in),
             )
-            self._account.add(attempt.counts)
+            self._progress.add(attempt.counts)
 
     def behind_others(self, attempt: Attempt, now_s: float) -> None:
         """Note that an attempt waits for a slot that another job has."""
@@ -97,9 +97,9 @@ class Flights:
         task, node = attempt.task, attempt.node
         del self.attempts[attempt.id], node.attempts[attempt.id]
         task.attempts = tuple(other for other in task.attempts if other is not attempt)
-        self._account.take_back(attempt.counts)
-        if (next_one := node.next_to_run()) is not None:
-            next_one.slot = node.free_slot()
-            next_one.waits, next_one.since_s = False, now_s
+        self._progress.take_back(attempt.counts)
+        if (successor := node.next_to_run()) is not None:
+            successor.slot = node.free_slot()
+            successor.waits, successor.since_s = False, now_s
         self._nodes.place(node)
         return node

@@ -136,7 +136,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages.work import HEAVY_S
 
-NOTHING = Pending()
+NO_TASKS = Pending()
 
 
 class JobScheduler:
@@ -153,7 +153,7 @@ class JobScheduler:
         backups: whether to start lagging tasks a second time if the job does not say.
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
         losses_max: how often a task can be lost without its own fault.
-        unlisted_s_max: how long a node can leave an attempt out of its signs of life.
+        unlisted_s_max: how long a node can leave an attempt out of its heartbeats.
         sources_per_event_max: how many map outputs the reduce tasks given out at one event can
             name, if there are several tasks: naming them takes time. More tasks are given out when
             the nodes answer.
@@ -189,24 +189,24 @@ class JobScheduler:
         self.phase = JobPhase.WAITING
         self.ledger = Ledger()
         self.nodes = Nodes(spec.readers, zlib.crc32(spec.job_id.encode()), near)
-        self.blame = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
+        self.retry_policy = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
         self.map_queue = Pending()
         self.final_queue = Pending()
         self.commits = Commits()
-        self.grain = Grain()
+        self.task_sizer = Grain()
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = TimelineKeeper(now_s)
 
         on = backups if spec.rules.backups is None else spec.rules.backups
         self.backups = Backups(self.timeout_s, on)
         self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
-        self._account = ProgressCount(spec.input_bytes, now_s - elapsed_s)
-        self._flights = Flights(self.nodes, self._account)
-        self._losses = Losses(self.ledger, self.nodes, self.commits, self._account, losses_max)
-        self.attempts = self._flights.attempts
-        self._read: InputFigures | None = None  # None until the first call of figures()
+        self._progress = ProgressCount(spec.input_bytes, now_s - elapsed_s)
+        self._running = Flights(self.nodes, self._progress)
+        self._losses = Losses(self.ledger, self.nodes, self.commits, self._progress, losses_max)
+        self.attempts = self._running.attempts
+        self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[Effect] = []
-        self._patience = Patience(spec, no_node_s_max, now_s)
+        self._stall_timeout = Patience(spec, no_node_s_max, now_s)
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -220,35 +220,35 @@ class JobScheduler:
         self._real_s = max(self._real_s, now_s)
         match event:
             case AttemptTaken():
-                self._taken(event)
+                self._on_taken(event)
             case AttemptsRunning():
-                self._still_running(event.node, event.running)
+                self._on_heartbeat(event.node, event.running)
             case Committed():
-                self._committed(event.number)
+                self._on_committed(event.number)
             case _ if self.ending is not None:
                 pass
             case AttemptEnded():
-                self._ended(event)
+                self._on_ended(event)
             case TakenOver():
-                self._taken_over(event)
+                self._on_taken_over(event)
             case NodesKnown():
-                self._nodes_known(event)
+                self._on_nodes_known(event)
             case AttemptRefused():
-                self._refused(event)
+                self._on_refused(event)
             case RoomAgain():
-                self._has_room(event.node)
+                self._on_room_again(event.node)
             case GivenBack():
-                self._given_back(event)
+                self._on_given_back(event)
             case Tick():
-                self._tick()
+                self._on_tick()
             case Cancel():
                 self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
         if self.ending is None:
             # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
-            # a thousand signs of life a second would cause a thousand of these looks.
+            # a thousand heartbeats a second would cause a thousand of these looks.
             if isinstance(event, AttemptTaken) and not event.behind_others:
                 if not self.ledger.maps_missing:  # there can be orders too long for one event
-                    self._give()
+                    self._assign()
             else:
                 self._advance(
                     backs_up=not isinstance(event, AttemptsRunning | AttemptTaken)
@@ -263,21 +263,21 @@ class JobScheduler:
 
     def progress(self, now_s: float) -> Progress:
         """The job's progress. It never goes down."""
-        return self._account.show(self.phase, self.ledger, now_s)
+        return self._progress.show(self.phase, self.ledger, now_s)
 
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
-        if self._read is None:
-            self._read = InputFigures.of(self.spec)
-        return figures_of(self._read, self.spec.partitions, self.ledger, self.nodes)
+        if self._input_figures is None:
+            self._input_figures = InputFigures.of(self.spec)
+        return figures_of(self._input_figures, self.spec.partitions, self.ledger, self.nodes)
 
     def _mark(self) -> None:
-        ledger, account = self.ledger, self._account
+        ledger, progress = self.ledger, self._progress
         missing = ledger.maps_missing + ledger.finals_missing
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
         at_work = [attempt.node for attempt in self.attempts.values() if not attempt.waits]
         memory_bytes = sum(node.memory_bytes for node in set(at_work))
-        done = (account.records, account.input_bytes, tasks)
+        done = (progress.records, progress.input_bytes, tasks)
         self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
 
     def awake_time_s(self, now_s: float) -> float:
@@ -290,34 +290,34 @@ class JobScheduler:
             if not slots:
                 return
             ledger.cut(self.spec)
-            self._queue_up()
+            self._fill_queues()
             self._job_step(JobStep.PLANNED)
         elif not (ledger.maps_missing or ledger.reduce_planned) and splits:
             ledger.plan_reduce(slots)
-            self._queue_up()
+            self._fill_queues()
             if ledger.finals:
                 self.commits.cut()
                 self._job_step(JobStep.ALL_MAPPED)
         if ledger.maps_missing or ledger.finals_missing:
-            self._give()
+            self._assign()
             if backs_up:
                 self._back_up()
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
-    def _taken_over(self, event: TakenOver) -> None:
+    def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
         self.nodes.update(event.nodes, self._now_s)
         if self.spec.splits:
-            restore(self.ledger, self.nodes, self._account, self.spec, event)
-            for unwanted in adopt(self.ledger, self.nodes, self._flights, event, self._now_s):
+            restore(self.ledger, self.nodes, self._progress, self.spec, event)
+            for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
-            self._queue_up()
+            self._fill_queues()
             self._job_step(JobStep.PLANNED)
             if event.written.cuts:
                 self._job_step(JobStep.ALL_MAPPED)
 
-    def _queue_up(self) -> None:
+    def _fill_queues(self) -> None:
         """Queue all tasks that have to be given out."""
         self.map_queue = Pending(still_pending(self.ledger.map_tasks()))
         self.final_queue = Pending(still_pending(self.ledger.finals_in_order()))
@@ -334,10 +334,10 @@ class JobScheduler:
     ) -> None:
         """Decide the end. It is announced after it is written."""
         self._mark()
-        self._account.close(self._real_s)
+        self._progress.close(self._real_s)
         self.commits.ended()
         self.ending = JobEnd(
-            self._account.show(phase, self.ledger, self._real_s),
+            self._progress.show(phase, self.ledger, self._real_s),
             parts,
             failure,
             tally=self.ledger.tally.shown(),
@@ -352,7 +352,7 @@ class JobScheduler:
         if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
             self._effects.append(self.commits.batch(self.ledger, self.ending))
 
-    def _committed(self, number: int) -> None:
+    def _on_committed(self, number: int) -> None:
         batch = self.commits.written(number)
         if batch is None or batch.ending is None:
             return
@@ -362,17 +362,17 @@ class JobScheduler:
     def _job_step(self, step: JobStep) -> None:
         self.phase = after(JOB_TRANSITIONS, self.phase, step)
 
-    def _give(self) -> None:
+    def _assign(self) -> None:
         maps = self.ledger.maps_total
         for task, node in given(self._queue, self.nodes, maps, self.sources_per_event_max):
             if isinstance(task, MapTask):
-                self._leave_some(task)
+                self._trim_task(task)
             self._start(task, node)
 
     def _back_up(self) -> None:
         """Use free slots that no task waits for: move attempts that wait for slots of other nodes,
         and start lagging tasks a second time."""
-        if self._queue is NOTHING:
+        if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
         free = self.nodes.with_room(readers_only=False, queueing=False)
         if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
@@ -392,7 +392,7 @@ class JobScheduler:
         """The tasks that can be given out now."""
         if self.ledger.maps_missing:
             return self.map_queue
-        return self.final_queue if self.commits.maps_written else NOTHING
+        return self.final_queue if self.commits.maps_written else NO_TASKS
 
     def _start(self, task: Task, node: NodeState) -> None:
         number = task.attempts_begun
@@ -400,25 +400,25 @@ class JobScheduler:
         index, first = task.place
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first)
         work = self.ledger.work(task, self._patience_s(task))
-        self._flights.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
-        skipping = self.blame.skipping(task, node)
+        skipping = self.retry_policy.skipping(task, node)
         self._effects.append(Start(node.member, id_, work, careful, skipping))
 
     def _patience_s(self, task: Task) -> float:
         """How slow input records can be before an attempt gives some back: rule 3."""
         if not isinstance(task, MapTask) or task.settled or task.attempts:
             return math.inf
-        if self.ledger.is_parted and not self.ledger.room_for_parts(task):
+        if self.ledger.is_divided and not self.ledger.room_for_parts(task):
             return math.inf
-        return HEAVY_S if task.end is None else self.grain.patience_s
+        return HEAVY_S if task.end is None else self.task_sizer.patience_s
 
-    def _leave_some(self, task: MapTask) -> None:
+    def _trim_task(self, task: MapTask) -> None:
         """Before a task is given out, cut off what is too much for one node."""
-        if not self.grain.is_heavy or task.settled or (end := task.end) is None:
+        if not self.task_sizer.is_heavy or task.settled or (end := task.end) is None:
             return
         length, waiting = end - task.first, len(self.map_queue) + 1
-        records = self.grain.records(length, waiting, self.nodes.slots_total)
+        records = self.task_sizer.records(length, waiting, self.nodes.slots_total)
         if records >= length or not (room := self.ledger.room_for_parts(task)):
             return
         records = max(records, length * waiting // room)
@@ -426,17 +426,17 @@ class JobScheduler:
             at = task.first + records
             self.map_queue.add(self.ledger.part(task, at, task.bytes_before(at)))
 
-    def _given_back(self, event: GivenBack) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_given_back(self, event: GivenBack) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is not None:
-            self._served(attempt.node)
+            self._note_alive(attempt.node)
             if event.rest.first:
-                self._part(attempt, event.rest)
+                self._divide(attempt, event.rest)
             else:
-                self._reduce_apart(attempt.task)
+                self._repartition_reduce(attempt.task)
 
-    def _part(self, attempt: Attempt, rest: Rest) -> bool:
-        """Give some of an attempt's input records to a new task. Returns whether it is still of
+    def _divide(self, attempt: Attempt, rest: Rest) -> bool:
+        """Move some of an attempt's input records to a new task. Returns whether it is still of
         use."""
         task = attempt.task
         if not isinstance(task, MapTask) or task.settled or rest.first <= task.first:
@@ -451,7 +451,7 @@ class JobScheduler:
         begun = rest.first - task.first
         left = self.ledger.part(task, rest.first, rest.kept_bytes)
         attempt.size_bytes = task.size_bytes
-        self.grain.given_back(rest.record_s, rest.read_s)
+        self.task_sizer.given_back(rest.record_s, rest.read_s)
         if left.end is None and rest.known > rest.first:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             beyond = self.ledger.part(left, rest.known, known_bytes)
@@ -459,7 +459,7 @@ class JobScheduler:
         self.map_queue.add(left)
         return True
 
-    def _reduce_apart(self, task: Task) -> None:
+    def _repartition_reduce(self, task: Task) -> None:
         """Start the reduce over with more tasks, if there are slots for them: rule 3."""
         if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
             return
@@ -474,18 +474,18 @@ class JobScheduler:
         if isinstance(task, MapTask):
             self._back_to_pending(task)
         else:
-            self._queue_up()
+            self._fill_queues()
             self.commits.cut()
 
-    def _taken(self, event: AttemptTaken) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_taken(self, event: AttemptTaken) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             self._stop_unwanted(event.attempt, event.node)
             return
         attempt.taken = True
-        self._served(attempt.node)
+        self._note_alive(attempt.node)
         if event.behind_others and not attempt.waits:
-            self._flights.behind_others(attempt, self._now_s)
+            self._running.behind_others(attempt, self._now_s)
 
     def _waits_behind_others(self, member: Member) -> bool:
         """Whether the node has just said that an attempt waits behind other jobs."""
@@ -493,93 +493,93 @@ class JobScheduler:
         waiting = () if node is None else node.attempts.values()
         return any(attempt.behind_others_s == self._now_s for attempt in waiting)
 
-    def _still_running(self, member: Member, running: tuple[Running, ...]) -> None:
+    def _on_heartbeat(self, member: Member, running: tuple[Running, ...]) -> None:
         node = self.nodes.get(member)
         if node is not None:
             node.heard_s = self._now_s
-            node.memory_bytes = sum(one.memory_bytes for one in running)
-        for one in running:
-            attempt = self._flights.find(one.attempt, member)
+            node.memory_bytes = sum(status.memory_bytes for status in running)
+        for status in running:
+            attempt = self._running.find(status.attempt, member)
             if attempt is None:
-                self._stop_unwanted(one.attempt, member)
+                self._stop_unwanted(status.attempt, member)
                 continue
-            self._flights.note(attempt, one, self._now_s)
+            self._running.note(attempt, status, self._now_s)
 
-    def _refused(self, event: AttemptRefused) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_refused(self, event: AttemptRefused) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         node = attempt.node
         self._drop(attempt, stop=not event.busy, kind="")
         if event.busy:
             node.heard_s = self._now_s
-            self._patience.served(self._now_s)
+            self._stall_timeout.served(self._now_s)
         else:
-            self._patience.refused(node.member, event.reason)
+            self._stall_timeout.refused(node.member, event.reason)
         self.nodes.rest(node, node.refused(), self._now_s)
         self._back_to_pending(attempt.task)
 
-    def _has_room(self, member: Member) -> None:
+    def _on_room_again(self, member: Member) -> None:
         node = self.nodes.get(member)
         if node is not None:
-            self._served(node)
+            self._note_alive(node)
             self.nodes.wake(node)
 
-    def _ended(self, event: AttemptEnded) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_ended(self, event: AttemptEnded) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         task, outcome = attempt.task, event.outcome
-        self._served(attempt.node)
+        self._note_alive(attempt.node)
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
-        if rest is not None and not self._part(attempt, rest):
+        if rest is not None and not self._divide(attempt, rest):
             return
         self._drop(attempt, kind="failed" if isinstance(outcome, Failed) else task.phase)
         self.nodes.wake(attempt.node)
         if isinstance(outcome, Failed):
-            self._attempt_failed(attempt, outcome)
+            self._on_attempt_failed(attempt, outcome)
         elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
             self.backups.note(attempt, self._now_s)
-            self.nodes.paced(self._now_s - attempt.since_s)
+            self.nodes.note_task_time(self._now_s - attempt.since_s)
             for other in task.attempts:
                 self._drop(other, stop=True)
             done = self.ledger.commit(task, attempt.id, attempt.node.member, outcome)
             if isinstance(done, MapTask):
                 attempt.node.outputs[done] = None
-                self.grain.mapped(outcome.counts.records_in, outcome.counts.wall_s)
+                self.task_sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
             self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
-                self._account.add(outcome.counts)
-            if (failure := self.blame.excess()) is not None:
+                self._progress.add(outcome.counts)
+            if (failure := self.retry_policy.excess()) is not None:
                 self._fail(failure)
         else:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)
-            self._attempt_failed(attempt, Failed(failure, retry=True))
+            self._on_attempt_failed(attempt, Failed(failure, retry=True))
 
-    def _attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
+    def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
         task = attempt.task
-        self._account.attempts_failed += 1
+        self._progress.attempts_failed += 1
         if outcome.lost_sources and isinstance(task, ReduceTask):
-            self._sources_lost(attempt, outcome.lost_sources)
-        elif (failure := self.blame.verdict(attempt, outcome)) is not None:
+            self._on_sources_lost(attempt, outcome.lost_sources)
+        elif (failure := self.retry_policy.verdict(attempt, outcome)) is not None:
             self._fail(failure)
         else:
             self.commits.failed(task, self._now_s)
             self._back_to_pending(task)
 
-    def _nodes_known(self, event: NodesKnown) -> None:
+    def _on_nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
         for node in self.nodes.update(event.nodes, self._now_s):
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)
             self._lose_outputs(node, list(node.outputs))
         if not slots_before and self.nodes.slots_total:
-            self._patience.served(self._now_s)
+            self._stall_timeout.served(self._now_s)
 
-    def _tick(self) -> None:
+    def _on_tick(self) -> None:
         now_s = self._now_s
         self.nodes.wake_rested(now_s)
-        for attempt, why in self._flights.overdue(
+        for attempt, why in self._running.overdue(
             now_s, self.node_silence_s_max, self.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
@@ -587,13 +587,13 @@ class JobScheduler:
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
         )
-        failure = self._patience.ends_with(now_s, self.nodes, self._queue, at_work)
+        failure = self._stall_timeout.check(now_s, self.nodes, self._queue, at_work)
         if failure is not None:
             self._fail(failure)
 
-    def _sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
+    def _on_sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
         """A reduce attempt could not fetch or use these map outputs."""
-        self._count_loss(attempt.task, self._losses.told(attempt, sources))
+        self._count_loss(attempt.task, self._losses.note_lost_sources(attempt, sources))
         self._back_to_pending(attempt.task)
         for node, tasks in self._losses.unusable(sources):
             self._lose_outputs(node, tasks)
@@ -608,7 +608,7 @@ class JobScheduler:
         """Give up an attempt that is lost without its own fault."""
         if self.ending is not None:
             return
-        self._account.attempts_failed += 1
+        self._progress.attempts_failed += 1
         self._drop(attempt, stop, kind="failed")
         self._count_loss(attempt.task, why)
         self._back_to_pending(attempt.task)
@@ -617,17 +617,17 @@ class JobScheduler:
         if (failure := self._losses.count(task, why)) is not None:
             self._fail(failure)
 
-    def _served(self, node: NodeState) -> None:
+    def _note_alive(self, node: NodeState) -> None:
         """Note that a node accepted or ended an attempt, or would accept one, so it works."""
         node.heard_s = self._now_s
-        self._patience.served(self._now_s)
+        self._stall_timeout.served(self._now_s)
         node.refusals = 0
 
     def _drop(self, attempt: Attempt, stop: bool = False, kind: str = "stopped") -> None:
         """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran."""
         if kind and not attempt.waits:
             self.timeline.ended(attempt, kind, self._now_s)
-        node = self._flights.end(attempt, self._now_s)
+        node = self._running.end(attempt, self._now_s)
         if stop:
             self._effects.append(Stop(node.member, attempt.id))
 

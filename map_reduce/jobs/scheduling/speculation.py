@@ -84,10 +84,10 @@ class TaskTimes:
         """The expected time for a task of this size, or None if no task is committed."""
         if not self._last:
             return None
-        return max(_middle(self._seconds), _middle(self._rates) * size_bytes)
+        return max(_median(self._seconds), _median(self._rates) * size_bytes)
 
 
-def _middle(ordered: list[float]) -> float:
+def _median(ordered: list[float]) -> float:
     half = len(ordered) // 2
     return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
@@ -110,31 +110,31 @@ class Backups:
     def __init__(self, timeout_s: float, on: bool) -> None:
         self.on = on
         self._timeout_s = timeout_s
-        self._paces: dict[str, TaskTimes] = {}
+        self._times: dict[str, TaskTimes] = {}
 
     def note(self, attempt: Attempt, now_s: float) -> None:
-        pace = self._paces.setdefault(attempt.task.phase, TaskTimes())
-        pace.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
+        times = self._times.setdefault(attempt.task.phase, TaskTimes())
+        times.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
 
     def expected_s(self, attempt: Attempt) -> float | None:
         """The expected time for an attempt of its phase and size, or None if none was committed."""
-        pace = self._paces.get(attempt.task.phase)
-        return None if pace is None else pace.expected_s(attempt.size_bytes)
+        times = self._times.get(attempt.task.phase)
+        return None if times is None else times.expected_s(attempt.size_bytes)
 
     def wanted(
         self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: Idle, now_s: float
     ) -> Iterator[tuple[Task, NodeState]]:
         """Yield tasks of a kind to start a second time, each with its node. The caller must start
         each one before it asks for the next."""
-        room = backups_max(idle.slots_total) - sum(one.backup for one in attempts.values())
+        room = backups_max(idle.slots_total) - sum(other.backup for other in attempts.values())
         if not self.on or room <= 0:
             return
-        alone = [
-            one
-            for one in attempts.values()
-            if len(one.task.attempts) == 1 and isinstance(one.task, kind)
+        without_backup = [
+            other
+            for other in attempts.values()
+            if len(other.task.attempts) == 1 and isinstance(other.task, kind)
         ]
-        for attempt in self._lagging(alone, now_s):
+        for attempt in self._lagging(without_backup, now_s):
             node = node_for(attempt, idle.nodes)
             if node is not None:
                 yield attempt.task, node
@@ -148,9 +148,11 @@ class Backups:
         """Yield attempts that wait for a slot while another node is idle, each with that node. As
         in :meth:`wanted`, one after another."""
         free = [node for node in idle.nodes if node.taken_until_s <= now_s]
-        for attempt in [one for one in attempts.values() if one.waits or one.behind_others_s]:
-            patient = now_s - attempt.since_s < move_after_s(attempt, now_s)
-            if patient or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
+        for attempt in [
+            other for other in attempts.values() if other.waits or other.behind_others_s
+        ]:
+            too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
+            if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue
             node = node_for(attempt, free)
             if node is not None:
@@ -162,7 +164,7 @@ class Backups:
         for attempt in attempts:
             if lag := lag_s(attempt, self.expected_s(attempt), self._timeout_s, now_s):
                 lags.append((lag, attempt))
-        lags.sort(key=lambda one: one[0], reverse=True)
+        lags.sort(key=lambda pair: pair[0], reverse=True)
         return [attempt for _, attempt in lags]
 
 
@@ -190,8 +192,8 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
         return elapsed_s if elapsed_s >= TIMEOUT_SHARE * timeout_s else 0.0
     size_bytes = attempt.size_bytes
     progress = min(1.0, attempt.bytes_done / size_bytes) if size_bytes else 0.0
-    moves = now_s - attempt.progressed_s <= max(BACKUP_AFTER_S_MIN, expected_s)
-    if progress >= PROGRESS_MIN and moves:
+    advances = now_s - attempt.progressed_s <= max(BACKUP_AFTER_S_MIN, expected_s)
+    if progress >= PROGRESS_MIN and advances:
         left_s = elapsed_s * (1 - progress) / progress
     else:
         left_s = elapsed_s / 2

@@ -31,9 +31,7 @@ class Patience:
     def refused(self, node: Member, reason: str) -> None:
         self._last_refusal = node, reason
 
-    def ends_with(
-        self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool
-    ) -> Failure | None:
+    def check(self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool) -> Failure | None:
         """The failure of a job that has waited too long for its input or for nodes, else None."""
         bound_s, slots = self._no_node_s_max, nodes.slots_total
         unreadable = None if nodes.readers_alive else queue.for_readers()

@@ -28,7 +28,9 @@ class InputFigures(NamedTuple):
         return cls(spread(map(size_bytes_of, spec.splits)), stored_bytes)
 
 
-def figures_of(read: InputFigures, partitions: int, ledger: Ledger, nodes: Nodes) -> Figures:
+def figures_of(
+    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: Nodes
+) -> Figures:
     """The figures of the committed tasks. Takes time in proportion to the number of tasks."""
     maps = [task.output.counts for task in ledger.map_tasks() if task.output is not None]
     done = [task for task in ledger.finals if task.winner_node is not None]
@@ -44,13 +46,13 @@ def figures_of(read: InputFigures, partitions: int, ledger: Ledger, nodes: Nodes
         input_bytes=sum(count.bytes_in for count in reading),
         shuffled_bytes=sum(ledger.partition_bytes),
         spilled_bytes=sum(count.spilled_bytes for count in counts),
-        stored_bytes=read.stored_bytes + _result_bytes(done),
+        stored_bytes=input_figures.stored_bytes + _result_bytes(done),
         nodes=len(nodes),
         slots=nodes.slots_total,
         attempts=sum(task.attempts_begun for task in tasks),
         repeated=sum(max(0, task.attempts_begun - 1) for task in tasks),
         partitions=partitions,
-        split_bytes=read.split_bytes,
+        split_bytes=input_figures.split_bytes,
         map_s=_wall(reading),
         partition_bytes=spread(ledger.partition_bytes),
         reduce_bytes=spread(map(ledger.size_bytes, reduces)),

@@ -46,7 +46,7 @@ WIN_BYTES = 200
 """The size of a win without its sizes and counters, with some reserve."""
 
 TROUBLES_BYTES_MAX = 32 << 10
-"""The limit for the strings in a shard's memory of failures."""
+"""The limit for the strings in a shard's failure histories."""
 
 ENDING_BYTES = 250
 """The size of an ending, without the input record at which it happened."""
@@ -93,7 +93,7 @@ class FinalWin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ending(msgspec.Struct, frozen=True, array_like=True):
-    """How an attempt ended that failed through its own fault."""
+    """One attempt that failed through its own fault: where it ran, and the kind of error."""
 
     attempt: AttemptId
     node: Member
@@ -108,7 +108,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trouble(msgspec.Struct, frozen=True, array_like=True):
-    """What failed attempts have shown about a task: how they ended, and the input records that
+    """The failed attempts of a task: how they ended, and the input records that
     ended attempts and are now left out. ``first``: see MapWin."""
 
     phase: str
@@ -120,13 +120,17 @@ class Trouble(msgspec.Struct, frozen=True, array_like=True):
     @property
     def size_bytes(self) -> int:
         """The approximate size in a record."""
-        return sum(one.size_bytes for one in self.endings) + sum(map(suspect_bytes, self.known_bad))
+        return sum(ending.size_bytes for ending in self.endings) + sum(
+            map(suspect_bytes, self.known_bad)
+        )
 
 
 class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """The wins of neighbouring tasks; tasks without a win are missing. ``troubles`` has tasks with
-    failures, as far as they fit into ``TROUBLES_BYTES_MAX``. They save the next master from finding
-    out again."""
+    """The wins of neighbouring tasks; tasks without a win are missing.
+
+    ``troubles`` are the tasks' failure histories, as many as fit into ``TROUBLES_BYTES_MAX``.
+    They save the next master from finding out again.
+    """
 
     maps: tuple[MapWin, ...] = ()
     finals: tuple[FinalWin, ...] = ()

@@ -21,7 +21,7 @@ PlaceInJob = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
 
 
-STACKS_HEARD_MAX = 5000
+STACKS_KEPT_MAX = 5000
 """Limits the profile of a job, and so its master's memory."""
 
 
@@ -29,7 +29,7 @@ class JobTally:
     """Sums of tallies. Attributes are for reading.
 
     Keeps the left-out input records that arrive first, and shows them in task order. The profile is
-    summed over all attempts that this master has heard of, whether they count or not.
+    summed over all attempts that were reported to this master, whether they count or not.
     """
 
     def __init__(self) -> None:
@@ -52,13 +52,13 @@ class JobTally:
         The returned tally takes little memory: names are shared, and it has no input records.
         """
         counters = []
-        for told, count in tally.counters:
-            name = self._names.setdefault(told, told)
+        for reported_name, count in tally.counters:
+            name = self._names.setdefault(reported_name, reported_name)
             self.counters[name] = self.counters.get(name, 0) + count
             self._tasks_counting[name] = self._tasks_counting.get(name, 0) + 1
             counters.append((name, count))
         for stack, seconds in tally.stacks:
-            if stack in self._stacks or len(self._stacks) < STACKS_HEARD_MAX:
+            if stack in self._stacks or len(self._stacks) < STACKS_KEPT_MAX:
                 self._stacks[stack] = self._stacks.get(stack, 0.0) + seconds
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
@@ -83,11 +83,11 @@ class JobTally:
         self.keys_skipped -= tally.keys_skipped
         self._room += len(self._kept.pop((phase, task), ()))
 
-    def too_much(self) -> str:
-        """Say which counter is too large or one too many, or return ""."""
+    def counter_problem(self) -> str:
+        """Describe the counter that is too large or one too many, or return ""."""
         if len(self.counters) > COUNTERS_MAX:
-            some = ", ".join(map(repr, islice(self.counters, 5)))
-            return f"the job has more than {COUNTERS_MAX} counters, among them {some}"
+            examples = ", ".join(map(repr, islice(self.counters, 5)))
+            return f"the job has more than {COUNTERS_MAX} counters, among them {examples}"
         for name, count in self.counters.items():
             if not -COUNT_MAX <= count <= COUNT_MAX:
                 return f"the counter {name!r} is too large: a counter has 62 bits"

@@ -20,7 +20,7 @@ from map_reduce.messages.identifiers import Member
 
 
 class Needs(NamedTuple):
-    """What a task requires of a node."""
+    """The constraints on the node that runs a task."""
 
     reader: bool  # it must see the input files
     avoid: frozenset[Member]  # it is none of these, if another is awake
@@ -51,7 +51,7 @@ class Pending:
     """The tasks that wait for a node. Taking one that suits a node is O(1)."""
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
-        self._choosy: dict[Needs, deque[Task]] = {}
+        self._restricted: dict[Needs, deque[Task]] = {}
         self._readers: deque[Task] = deque()
         self._anywhere: deque[Task] = deque()
         self._count = 0
@@ -62,11 +62,11 @@ class Pending:
         return self._count
 
     def __iter__(self) -> Iterator[Task]:
-        return chain(*self._choosy.values(), self._readers, self._anywhere)
+        return chain(*self._restricted.values(), self._readers, self._anywhere)
 
     def for_readers(self) -> Task | None:
         """A waiting task that needs a node that sees the input files, or None."""
-        for needs, queue in (*self._choosy.items(), (ANY_READER, self._readers)):
+        for needs, queue in (*self._restricted.items(), (ANY_READER, self._readers)):
             if needs.reader and queue:
                 return queue[0]
         return None
@@ -74,7 +74,7 @@ class Pending:
     @property
     def readers_only(self) -> bool:
         """Whether all waiting tasks need a node that sees the input files."""
-        return not self._anywhere and all(needs.reader for needs in self._choosy)
+        return not self._anywhere and all(needs.reader for needs in self._restricted)
 
     def add(self, task: Task) -> None:
         """Add a new task after all others."""
@@ -87,7 +87,7 @@ class Pending:
     def put_back(self, task: Task) -> None:
         """Add a task that was given out before, ahead of the others."""
         if task.avoid:
-            self._choosy.setdefault(Needs.of(task), deque()).append(task)
+            self._restricted.setdefault(Needs.of(task), deque()).append(task)
         else:
             (self._readers if task.readers_only else self._anywhere).appendleft(task)
         self._count += 1
@@ -104,11 +104,11 @@ class Pending:
         task = queue.popleft()
         self._count -= 1
         if task.avoid and not queue:
-            del self._choosy[Needs.of(task)]
+            del self._restricted[Needs.of(task)]
         return task
 
     def _queue_for(self, node: NodeState, nodes: Nodes) -> deque[Task]:
-        for needs, queue in self._choosy.items():
+        for needs, queue in self._restricted.items():
             if needs.met_by(node, nodes):
                 return queue
         return self._readers if self._readers and node.reader else self._anywhere
@@ -126,8 +126,8 @@ def given(
     if not queue:
         return  # looking at all nodes with room at each event would be slow
     slots = nodes.slots_total
-    found = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
-    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(found)]
+    candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
+    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(candidates)]
     heapq.heapify(rooms)
     sources = 0
     while rooms and queue and sources < sources_max:

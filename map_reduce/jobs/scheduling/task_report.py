@@ -27,14 +27,16 @@ def tasks_of(scheduler: JobScheduler, now_s: float) -> JobTasks:
     now_s = scheduler.awake_time_s(now_s)
     ledger, timeline = scheduler.ledger, scheduler.timeline
     in_flight = list(scheduler.attempts.values())
-    slowest = heapq.nsmallest(SLOW_TASKS_MAX, in_flight, key=lambda one: (one.waits, one.since_s))
+    slowest = heapq.nsmallest(
+        SLOW_TASKS_MAX, in_flight, key=lambda other: (other.waits, other.since_s)
+    )
     waiting = 0 if scheduler.ending else len(scheduler.map_queue) + len(scheduler.final_queue)
     bars, per_bar = _bars(ledger.partition_bytes)
     return JobTasks(
         job_id=scheduler.spec.job_id,
         epoch=scheduler.epoch,
         now_ms=round(1000 * (now_s - timeline.began_s)),
-        timeline=timeline.told([one for one in in_flight if not one.waits], now_s),
+        timeline=timeline.snapshot([other for other in in_flight if not other.waits], now_s),
         slow=tuple(_slow(scheduler, attempt, now_s) for attempt in slowest),
         waiting=waiting,
         waits_for=_waits_for(scheduler) if waiting else "",

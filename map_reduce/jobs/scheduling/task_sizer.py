@@ -56,7 +56,7 @@ WEIGHT = 0.25
 
 
 class Grain:
-    """Decides how many input records make a task, for one job. Starts when one was heavy."""
+    """Decides how many input records make a task, for one job. Idle until a record is slow."""
 
     def __init__(self) -> None:
         self.record_s = 0.0  # recent time for one record; 0.0 if no attempt has reported heavy ones

@@ -40,7 +40,7 @@ class Attempt(msgspec.Struct, eq=False):
     id: AttemptId
     task: Task
     node: NodeState
-    heard_s: float  # when it was sent, or last named in a sign of life
+    heard_s: float  # when it was sent, or last named in a heartbeat
     size_bytes: int = 0  # of its input
     since_s: float = 0.0  # when it got its slot, or while it waits for one, when it was sent
     waits: bool = False  # for a slot of its node, as far as this job uses them
@@ -81,7 +81,7 @@ class Task(msgspec.Struct, eq=False):
     @property
     def own_endings(self) -> tuple[Ending, ...]:
         """Its endings without those from the task that it was divided from."""
-        return tuple(one for one in self.endings if one.attempt.first == self.place[1])
+        return tuple(ending for ending in self.endings if ending.attempt.first == self.place[1])
 
     @property
     def place(self) -> tuple[int, int]:
@@ -127,7 +127,7 @@ class MapTask(Task, eq=False, kw_only=True):
             return False
         return self.last is None or (last is not None and last <= self.last)
 
-    def parted(self, at: int, kept_bytes: int) -> MapTask:
+    def divide(self, at: int, kept_bytes: int) -> MapTask:
         """Keep the input records before ``at``, of ``kept_bytes``. Returns a task for the others.
 
         Both keep what failed attempts have shown, but these count only against this task.
@@ -223,7 +223,7 @@ class NodeState(msgspec.Struct, eq=False):
     member: Member
     slots: int
     reader: bool
-    heard_s: float  # the last sign of life, or when it got its first attempt
+    heard_s: float  # the last heartbeat, or when it got its first attempt
     attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
     # Tasks whose output this node has, in order
     outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)

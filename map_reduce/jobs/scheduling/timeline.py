@@ -33,7 +33,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 
-GRAIN_S = 0.001
+RESOLUTION_S = 0.001
 """The limit for "short" at first."""
 
 MARK_S = 0.1
@@ -46,7 +46,7 @@ MIXED_SHARE = 0.02
 """From this share of the job's time on, short attempts are merged even if their kinds differ."""
 
 
-class _LaneStretch(msgspec.Struct):
+class _OpenSpan(msgspec.Struct):
     """A span that can still grow."""
 
     from_s: float
@@ -76,9 +76,9 @@ class TimelineKeeper:
         self._spans_max = max(spans_max, lanes_max)
         self._lanes_max = lanes_max
         self._marks_max = marks_max
-        self._grain_s = GRAIN_S
+        self._resolution_s = RESOLUTION_S
         self._mark_s = MARK_S
-        self._lanes: dict[tuple[Address, int], list[_LaneStretch]] = {}
+        self._lanes: dict[tuple[Address, int], list[_OpenSpan]] = {}
         self._spans = 0
         self._marks: list[PaceMark] = []
         self._hidden = 0
@@ -90,8 +90,8 @@ class TimelineKeeper:
             self._hidden += 1
             return
         seconds = max(0.0, now_s - attempt.since_s)
-        run = _LaneStretch(attempt.since_s, now_s, seconds, 1, KINDS.index(kind))
-        if not (lane and self._put_to(lane[-1], run, mixed=False)):
+        run = _OpenSpan(attempt.since_s, now_s, seconds, 1, KINDS.index(kind))
+        if not (lane and self._try_merge(lane[-1], run, mixed=False)):
             lane.append(run)
             self._spans += 1
             if self._spans > self._spans_max:
@@ -114,16 +114,16 @@ class TimelineKeeper:
             self._mark_s *= 2
         self.next_mark_s = now_s + self._mark_s
 
-    def _lane(self, node: NodeState, slot: int) -> list[_LaneStretch] | None:
+    def _lane(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
         key = (node.member.address, slot)
         lane = self._lanes.get(key)
         if lane is None and len(self._lanes) < self._lanes_max:
             lane = self._lanes[key] = []
         return lane
 
-    def _put_to(self, last: _LaneStretch, run: _LaneStretch, mixed: bool) -> bool:
+    def _try_merge(self, last: _OpenSpan, run: _OpenSpan, mixed: bool) -> bool:
         """Merge two neighbours if the result is short. Returns whether it did."""
-        if run.upto_s - last.from_s > self._grain_s or (run.kind != last.kind and not mixed):
+        if run.upto_s - last.from_s > self._resolution_s or (run.kind != last.kind and not mixed):
             return False
         last.upto_s = max(last.upto_s, run.upto_s)
         last.busy_s += run.busy_s
@@ -133,16 +133,16 @@ class TimelineKeeper:
 
     def _make_coarser(self, now_s: float) -> None:
         while self._spans > self._spans_max // 2 and self._spans > len(self._lanes):
-            self._grain_s *= 2
-            mixed = self._grain_s > MIXED_SHARE * (now_s - self.began_s)
+            self._resolution_s *= 2
+            mixed = self._resolution_s > MIXED_SHARE * (now_s - self.began_s)
             for lane in self._lanes.values():
                 runs, lane[:] = lane[:], []
                 for run in runs:
-                    if not (lane and self._put_to(lane[-1], run, mixed)):
+                    if not (lane and self._try_merge(lane[-1], run, mixed)):
                         lane.append(run)
             self._spans = sum(map(len, self._lanes.values()))
 
-    def told(self, running: list[Attempt], now_s: float) -> Timeline:
+    def snapshot(self, running: list[Attempt], now_s: float) -> Timeline:
         """The whole timeline, with the attempts that are ``running``."""
         for attempt in running:
             self._lane(attempt.node, attempt.slot)
@@ -155,33 +155,33 @@ class TimelineKeeper:
         )
         at_work = (
             self._span(
-                number, _LaneStretch(one.since_s, now_s, now_s - one.since_s, 1, 0), "running"
+                number, _OpenSpan(live.since_s, now_s, now_s - live.since_s, 1, 0), "running"
             )
-            for one in running
-            if (number := numbers.get((one.node.member.address, one.slot))) is not None
+            for live in running
+            if (number := numbers.get((live.node.member.address, live.slot))) is not None
         )
         lanes = tuple(Lane(*key) for key in order)
         return Timeline(lanes, tuple(chain(ended, at_work)), tuple(self._marks), self._hidden)
 
     def brief(self, now_s: float) -> Timeline:
         """A timeline short enough for every node to keep."""
-        few = TimelineKeeper(
+        short = TimelineKeeper(
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_LANES_MAX, marks_max=0
         )
-        few._grain_s = self._grain_s
+        short._resolution_s = self._resolution_s
         for key in sorted(self._lanes, key=_in_order)[:BRIEF_LANES_MAX]:
-            few._lanes[key] = [msgspec.structs.replace(run) for run in self._lanes[key]]
-        few._spans = sum(map(len, few._lanes.values()))
-        told = sum(run.attempts for runs in few._lanes.values() for run in runs)
+            short._lanes[key] = [msgspec.structs.replace(run) for run in self._lanes[key]]
+        short._spans = sum(map(len, short._lanes.values()))
+        kept = sum(run.attempts for runs in short._lanes.values() for run in runs)
         known = sum(run.attempts for runs in self._lanes.values() for run in runs)
-        few._hidden = self._hidden + known - told
-        if few._spans > BRIEF_SPANS_MAX:
-            few._make_coarser(now_s)
+        short._hidden = self._hidden + known - kept
+        if short._spans > BRIEF_SPANS_MAX:
+            short._make_coarser(now_s)
         step = -(-len(self._marks) // BRIEF_MARKS_MAX) or 1
-        few._marks = self._marks[::-step][::-1]  # includes the last mark
-        return few.told([], now_s)
+        short._marks = self._marks[::-step][::-1]  # includes the last mark
+        return short.snapshot([], now_s)
 
-    def _span(self, lane: int, run: _LaneStretch, kind: str) -> Span:
+    def _span(self, lane: int, run: _OpenSpan, kind: str) -> Span:
         from_ms, upto_ms = (_ms(at_s - self.began_s) for at_s in (run.from_s, run.upto_s))
         return Span(lane, from_ms, upto_ms, _ms(run.busy_s), run.attempts, kind)
 

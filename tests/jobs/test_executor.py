@@ -1,4 +1,4 @@
-"""A node at work: taking attempts, reporting them, and masters that vanish."""
+"""The executor of a node: accepting attempts, reporting them, and masters that vanish."""
 
 from __future__ import annotations
 
@@ -73,13 +73,13 @@ class Pool:
     slots = 2
 
     def __init__(self):
-        self.given = {}
+        self.assignments = {}
         self.give_back = {}
         self.arrived = threading.Semaphore(0)
         self.stopped = []
 
     def submit(self, task):
-        self.given[task.order.attempt] = (task.local, task.ended)
+        self.assignments[task.order.attempt] = (task.local, task.ended)
         self.give_back[task.order.attempt] = task.gave_back
         self.arrived.release()
 
@@ -93,12 +93,12 @@ class Pool:
 class World:
     """A Transport behind which a master listens, and a clock.
 
-    ``heard`` has what the master was told, each report by itself; ``requests`` how many came at
+    ``received`` has what the master received, each report by itself; ``requests`` how many came at
     once.
     """
 
     def __init__(self):
-        self.heard = []
+        self.received = []
         self.requests = []
         self.reported = threading.Semaphore(0)  # released once a report counts
         self.answer = Done()
@@ -127,21 +127,21 @@ class World:
             assert self.may_answer.wait(WAIT_S)
             return NoBlock(request.body.prefix + request.body.rows[0][0])
         body = wire.decode_request(wire.encode_request(request)).body
-        told = list(body.reports) if isinstance(body, ReportAttempts) else [body]
-        self.heard += told
-        self.requests.append(len(told))
+        message = list(body.reports) if isinstance(body, ReportAttempts) else [body]
+        self.received += message
+        self.requests.append(len(message))
         self.peers = {peer}
-        self.arrived.release(len(told))
+        self.arrived.release(len(message))
         if self.answer is None:
             raise Unreachable("no answer")
-        return Answers((self.answer,) * len(told)) if told != [body] else self.answer
+        return Answers((self.answer,) * len(message)) if message != [body] else self.answer
 
 
 @pytest.fixture
 def world():
-    made = World()
-    yield made
-    made.links.close()
+    created = World()
+    yield created
+    created.links.close()
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def store(tmp_path):
 def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
     peers = Peers(world, timeout_s=1, me=ME, handler=handler)
     blocks = RingBlocks(peers, lambda target: (ME,), replicas=1, store=store)
-    made = Attempts(
+    executor = Attempts(
         me=peers,
         driver=ThreadDriver(peers, None, blocks),
         fetching=lambda wanted: Fetcher(
@@ -171,23 +171,23 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
         ),
         settings=ExecutorSettings(attempts_max, give_up_s=30),
     )
-    plain = made._state.reported
+    original = executor._state.reported
 
     def reported(attempt, epoch):
-        plain(attempt, epoch)
-        if attempt not in made._state.unreported:
+        original(attempt, epoch)
+        if attempt not in executor._state.unreported:
             world.reported.release()
 
-    made._state.reported = reported
-    return made
+    executor._state.reported = reported
+    return executor
 
 
 @pytest.fixture
 def attempts(world, pool, store, tmp_path):
     (tmp_path / "fetched").mkdir()
-    made = attempts_of(world, pool, store, tmp_path / "fetched")
-    yield made
-    made.close()
+    executor = attempts_of(world, pool, store, tmp_path / "fetched")
+    yield executor
+    executor.close()
 
 
 @pytest.fixture
@@ -196,9 +196,9 @@ def tiered(world, pool, tmp_path):
     (tmp_path / "fetched").mkdir()
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=100)
-    made = attempts_of(world, pool, store, tmp_path / "fetched")
-    yield made, store
-    made.close()
+    executor = attempts_of(world, pool, store, tmp_path / "fetched")
+    yield executor, store
+    executor.close()
 
 
 def send_heartbeats(attempts):
@@ -218,7 +218,7 @@ def order(task=0, number=0, epoch=1, work=None):
 
 
 def end(pool, attempt, outcome, path=None):
-    pool.given[attempt.attempt][1](outcome, path)
+    pool.assignments[attempt.attempt][1](outcome, path)
 
 
 def test_an_attempt_is_taken_once_run_once_and_reported_once(attempts, pool, world):
@@ -227,8 +227,8 @@ def test_an_attempt_is_taken_once_run_once_and_reported_once(attempts, pool, wor
     assert pool.arrived.acquire(timeout=WAIT_S)
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard == [AttemptEnded(order().attempt, 1, ME, Checked())]
-    assert len(pool.given) == 1
+    assert world.received == [AttemptEnded(order().attempt, 1, ME, Checked())]
+    assert len(pool.assignments) == 1
     assert not pool.arrived.acquire(blocking=False)
 
 
@@ -248,7 +248,7 @@ def test_a_full_node_takes_attempts_of_a_job_that_has_less_than_its_share(attemp
     assert attempts.start(again) == Busy()
 
 
-def test_a_job_that_was_refused_is_told_at_once_when_another_has_ended(attempts, world):
+def test_a_job_that_was_refused_is_invited_at_once_when_another_has_ended(attempts, world):
     for task in (0, 1):
         attempts.start(order(task))
     for job, answer in (("queued", Queued()), ("refused", Busy())):
@@ -256,7 +256,7 @@ def test_a_job_that_was_refused_is_told_at_once_when_another_has_ended(attempts,
         assert attempts.start(other) == answer
     attempts.end_job("job", blocks=False)
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard == [RoomAgain("refused", ME)]
+    assert world.received == [RoomAgain("refused", ME)]
 
 
 def test_an_old_master_is_fenced_off(attempts):
@@ -273,7 +273,7 @@ def test_a_map_output_is_kept_under_the_attempts_name(attempts, pool, world, sto
     path.write_bytes(b"segment")
     end(pool, order(3, 2), MapOutput("", (7,), Counts()), path)
     assert world.arrived.acquire(timeout=WAIT_S)
-    outcome = world.heard[0].outcome
+    outcome = world.received[0].outcome
     assert store.read(outcome.name, 0, 99) == (b"segment", 7)
     attempts.end_job("job", blocks=False)
     assert store.usage() == (0, 0)
@@ -281,12 +281,12 @@ def test_a_map_output_is_kept_under_the_attempts_name(attempts, pool, world, sto
 
 def test_a_small_map_output_is_kept_without_a_file_and_found_by_a_new_master(tiered, world, pool):
     attempts, store = tiered
-    for task, made in enumerate((b"segment", b"")):
+    for task, created in enumerate((b"segment", b"")):
         attempts.start(order(task))
         assert pool.arrived.acquire(timeout=WAIT_S)
-        end(pool, order(task), MapOutput("", (len(made),), Counts()), made)
+        end(pool, order(task), MapOutput("", (len(created),), Counts()), created)
         assert world.reported.acquire(timeout=WAIT_S)
-    mapped = [message.outcome.name for message in world.heard]
+    mapped = [message.outcome.name for message in world.received]
     assert [store.bytes_of(name) for name in mapped] == [b"segment", b""]
     world.answer = None
     answer = attempts.adopt(adoption(outputs=(OutputKey(0, 0, 1), OutputKey(7, 0, 1))))
@@ -310,7 +310,7 @@ def test_small_map_outputs_of_this_node_are_read_by_a_reduce_task_out_of_one_fil
     )
     attempts.start(order(work=ReduceWork.of(0, 1, 3, sources)))
     assert pool.arrived.acquire(timeout=WAIT_S)
-    [(local, _)] = pool.given.values()
+    [(local, _)] = pool.assignments.values()
     seen = []
     for path, offset, length in local.sources:
         seen.append(path.read_bytes()[offset : offset + length])
@@ -325,14 +325,14 @@ def test_a_map_output_that_ends_too_early_is_lost(tiered, world):
     source = Source(ME.address, "job/map/0.0", 0, 4)
     attempts.start(order(work=ReduceWork.of(0, 1, 1, (source,))))
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard[0].outcome.lost_sources == (source,)
+    assert world.received[0].outcome.lost_sources == (source,)
 
 
 def test_a_report_to_a_master_on_the_same_node_needs_no_thread(world, pool, store, tmp_path):
-    heard = []
+    received = []
 
     def master(request):
-        heard.extend((threading.get_ident(), report) for report in request.body.reports)
+        received.extend((threading.get_ident(), report) for report in request.body.reports)
         return Answers((Done(),))
 
     (tmp_path / "fetched").mkdir()
@@ -340,11 +340,11 @@ def test_a_report_to_a_master_on_the_same_node_needs_no_thread(world, pool, stor
     work = MapWork(InlineItems(b"", 0, 0, False), 1)
     mine = msgspec.structs.replace(order(work=work), master=ME.address)
     assert attempts.start(mine) == Done()
-    assert mine.attempt in pool.given, "it was at hand, so it is begun by the handler"
+    assert mine.attempt in pool.assignments, "it was at hand, so it is begun by the handler"
     end(pool, mine, MapOutput("", (1,), Counts()), b"x")
-    [(thread, told)] = heard
+    [(thread, message)] = received
     assert thread == threading.get_ident()
-    assert store.read(told.outcome.name, 0, 9) == (b"x", 1)
+    assert store.read(message.outcome.name, 0, 9) == (b"x", 1)
     attempts.close()
 
 
@@ -368,10 +368,10 @@ def test_a_master_elsewhere_does_not_keep_the_pool_waiting(attempts, pool, world
 def test_reports_that_come_up_while_one_is_answered_go_together_but_for_those_that_were_stopped(
     world, pool, store, tmp_path, monkeypatch
 ):
-    answered, plain = threading.Event(), world.call
+    answered, original = threading.Event(), world.call
 
     def call(peer, request, timeout_s):
-        reply = plain(peer, request, timeout_s)
+        reply = original(peer, request, timeout_s)
         assert answered.wait(WAIT_S)
         return reply
 
@@ -389,27 +389,27 @@ def test_reports_that_come_up_while_one_is_answered_go_together_but_for_those_th
     answered.set()
     for _ in (0, 1, 3):
         assert world.reported.acquire(timeout=WAIT_S)
-    assert [report.attempt.task for report in world.heard] == [0, 1, 3]
+    assert [report.attempt.task for report in world.received] == [0, 1, 3]
     assert world.requests == [1, 2]
     attempts.close()
 
 
-def test_a_report_that_is_not_answered_is_repeated_with_the_signs_of_life(attempts, pool, world):
+def test_a_report_that_is_not_answered_is_repeated_with_the_heartbeats(attempts, pool, world):
     world.answer = None
     attempts.start(order())
     assert pool.arrived.acquire(timeout=WAIT_S)
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
     while attempts._reporter._post.has(MASTER, order().attempt):
-        send_heartbeats(attempts)  # whatever is on its way is not told a second time
-    world.heard.clear()
+        send_heartbeats(attempts)  # whatever is on its way is not sent a second time
+    world.received.clear()
     world.answer = Done()
     send_heartbeats(attempts)
     assert world.reported.acquire(timeout=WAIT_S)
-    assert {type(message) for message in world.heard} == {AttemptEnded, AttemptsRunning}
-    world.heard.clear()
+    assert {type(message) for message in world.received} == {AttemptEnded, AttemptsRunning}
+    world.received.clear()
     send_heartbeats(attempts)
-    assert [type(message) for message in world.heard] == [AttemptsRunning]
+    assert [type(message) for message in world.received] == [AttemptsRunning]
 
 
 def test_records_given_back_are_reported_until_the_master_answers(attempts, pool, world):
@@ -419,22 +419,22 @@ def test_records_given_back_are_reported_until_the_master_answers(attempts, pool
     world.answer = None
     pool.give_back[order().attempt](rest)
     assert world.arrived.acquire(timeout=WAIT_S)
-    told = GivenBack(order().attempt, 1, ME, rest)
-    assert world.heard == [told]
-    while attempts._reporter._post.has(MASTER, told):
+    report = GivenBack(order().attempt, 1, ME, rest)
+    assert world.received == [report]
+    while attempts._reporter._post.has(MASTER, report):
         threading.Event().wait(0.001)
-    world.heard.clear()
+    world.received.clear()
     world.answer = Done()
     send_heartbeats(attempts)
-    while order().attempt in attempts._state.untold:
+    while order().attempt in attempts._state.unreported_rests:
         assert world.arrived.acquire(timeout=WAIT_S)
-    assert told in world.heard
-    world.heard.clear()
+    assert report in world.received
+    world.received.clear()
     send_heartbeats(attempts)
-    assert [type(message) for message in world.heard] == [AttemptsRunning]
+    assert [type(message) for message in world.received] == [AttemptsRunning]
 
 
-def test_a_new_master_is_told_where_attempts_end(attempts, pool, world):
+def test_a_new_master_learns_where_attempts_end(attempts, pool, world):
     for task in (0, 1):
         attempts.start(order(task))
         assert pool.arrived.acquire(timeout=WAIT_S)
@@ -447,26 +447,26 @@ def test_a_new_master_is_told_where_attempts_end(attempts, pool, world):
     }
 
 
-def test_signs_of_life_name_what_is_here(attempts, pool, world):
+def test_heartbeats_name_what_is_here(attempts, pool, world):
     attempts.start(order(0))
     attempts.start(order(1))
     send_heartbeats(attempts)
-    (sign,) = world.heard
+    (sign,) = world.received
     assert {running.attempt.task for running in sign.running} == {0, 1}
 
 
-def test_a_master_that_says_that_the_job_is_over_ends_it_here(attempts, pool, world):
+def test_a_job_ends_here_when_its_master_answers_that_it_is_over(attempts, pool, world):
     attempts.start(order())
     world.answer = JobOver("job")
     send_heartbeats(attempts)
     assert ("job",) in pool.stopped
-    world.heard.clear()
+    world.received.clear()
     send_heartbeats(attempts)
-    assert world.heard == []
+    assert world.received == []
 
 
 @pytest.mark.parametrize("answer", [None, NoJob("job")])
-def test_a_job_that_nobody_knows_is_given_up_after_a_while(attempts, pool, world, answer):
+def test_a_job_that_no_node_knows_is_given_up_after_a_while(attempts, pool, world, answer):
     attempts.start(order())
     world.answer = answer
     for world.seconds in (1, 10, 29):
@@ -479,7 +479,7 @@ def test_a_job_that_nobody_knows_is_given_up_after_a_while(attempts, pool, world
 
 
 @pytest.mark.parametrize("answer", [None, NoJob("job")])
-def test_a_job_that_somebody_knows_is_never_given_up(attempts, pool, world, answer):
+def test_a_job_that_some_node_knows_is_never_given_up(attempts, pool, world, answer):
     attempts.start(order())
     world.answer = answer
     world.known = JobStatus("job", "", Progress(), (), 0, None, None)
@@ -505,7 +505,7 @@ def test_a_node_that_missed_the_new_master_finds_it_and_reports_to_it(attempts, 
     world.answer = Done()
     send_heartbeats(attempts)
     assert world.reported.acquire(timeout=WAIT_S)
-    assert AttemptEnded(order().attempt, 7, ME, Checked()) in world.heard
+    assert AttemptEnded(order().attempt, 7, ME, Checked()) in world.received
     assert world.peers == {new.address}
 
 
@@ -522,7 +522,7 @@ def mapped(attempts, pool, world, tmp_path, task):
     end(pool, order(task), MapOutput("", (7,), Counts()), path)
     assert world.arrived.acquire(timeout=WAIT_S)
     assert world.reported.acquire(timeout=WAIT_S)
-    return world.heard[-1].outcome
+    return world.received[-1].outcome
 
 
 def test_running_attempts_go_on_and_report_to_the_new_master(attempts, pool, world):
@@ -531,17 +531,17 @@ def test_running_attempts_go_on_and_report_to_the_new_master(attempts, pool, wor
     assert attempts.adopt(adoption()) == JobAdopted((order().attempt,), ())
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard == [AttemptEnded(order().attempt, 2, ME, Checked())]
+    assert world.received == [AttemptEnded(order().attempt, 2, ME, Checked())]
     assert world.peers == {OTHER}
 
 
 def test_outcomes_missing_from_the_ledger_are_reported_again(attempts, pool, world, tmp_path):
     outcomes = [mapped(attempts, pool, world, tmp_path, task) for task in (0, 1)]
-    world.heard.clear()
+    world.received.clear()
     reply = attempts.adopt(adoption(maps=b"\x01", outputs=(OutputKey(0, 0, 1), OutputKey(3, 0, 1))))
     assert reply == JobAdopted((order(1).attempt,), (OutputKey(3, 0, 1),))
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard == [AttemptEnded(order(1).attempt, 2, ME, outcomes[1])]
+    assert world.received == [AttemptEnded(order(1).attempt, 2, ME, outcomes[1])]
 
 
 def test_an_output_that_is_gone_is_not_reported_again(attempts, pool, world, store, tmp_path):
@@ -587,14 +587,14 @@ def test_a_stopped_attempt_is_not_reported(attempts, pool, world, tmp_path):
     path.write_bytes(b"x")
     end(pool, order(), MapOutput("", (1,), Counts()), path)
     attempts.close()
-    assert world.heard == []
+    assert world.received == []
 
 
 def test_a_map_output_that_cannot_be_fetched_is_named(attempts, world):
     source = Source(Address("gone", 9), "job/map/0.0", 0, 10)
     attempts.start(order(work=ReduceWork.of(0, 1, 1, (source,))))
     assert world.arrived.acquire(timeout=WAIT_S)
-    outcome = world.heard[0].outcome
+    outcome = world.received[0].outcome
     assert isinstance(outcome, Failed)
     assert outcome.retry
     assert outcome.lost_sources == (source,)
@@ -616,7 +616,7 @@ def test_attempts_whose_sources_come_slowly_keep_no_output_waiting(world, pool, 
     path.write_bytes(b"x")
     end(pool, order(), MapOutput("", (1,), Counts()), path)
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.heard[0].attempt == order().attempt
+    assert world.received[0].attempt == order().attempt
     world.may_answer.set()
     attempts.close()
 
@@ -627,17 +627,17 @@ def test_a_check_gives_its_verdict_when_asked(attempts, pool):
     assert pool.arrived.acquire(timeout=WAIT_S)
     assert attempts.verdict("c") == CheckVerdict(False, None)
     failure = Failure("FunctionError", "no such module")
-    ((_, ended),) = pool.given.values()
+    ((_, ended),) = pool.assignments.values()
     ended(Failed(failure, retry=False), None)
     assert attempts.verdict("c") == CheckVerdict(True, failure)
 
 
-def test_a_check_that_cannot_be_fetched_says_so_and_leaves_nothing(attempts, tmp_path):
-    told = threading.Event()
-    attempts._checker._on_verdict = lambda check_id: told.set()
+def test_a_check_that_cannot_be_fetched_fails_and_leaves_nothing(attempts, tmp_path):
+    has_verdict = threading.Event()
+    attempts._checker._on_verdict = lambda check_id: has_verdict.set()
     lost = BlockRef("c/functions", 1, b"d")
     attempts.check(CheckFunctions("c", Functions(b"", lost, b"d")))
-    assert told.wait(WAIT_S)
+    assert has_verdict.wait(WAIT_S)
     assert attempts.verdict("c").failure.kind == "BlockMissingError"
     attempts._driver.close()  # returns when the check's thread has ended
     assert [*(tmp_path / "fetched").iterdir()] == []
@@ -647,12 +647,12 @@ def test_work_on_files_is_handed_over_as_it_is(attempts, pool):
     work = MapWork(InlineItems(b"", 0, 0, False), 1)
     attempts.start(order(work=work))
     assert pool.arrived.acquire(timeout=WAIT_S)
-    ((local, _),) = pool.given.values()
+    ((local, _),) = pool.assignments.values()
     assert local.functions is None
     assert local.split is None
 
 
-def test_an_output_that_cannot_be_kept_is_a_failure_that_the_master_hears_of(
+def test_an_output_that_cannot_be_kept_is_reported_as_a_failure(
     attempts, pool, world, store, tmp_path, monkeypatch
 ):
     def full(ref, path):
@@ -665,13 +665,13 @@ def test_an_output_that_cannot_be_kept_is_a_failure_that_the_master_hears_of(
     path.write_bytes(b"x")
     end(pool, order(), MapOutput("", (1,), Counts()), path)
     assert world.arrived.acquire(timeout=WAIT_S)
-    outcome = world.heard[0].outcome
+    outcome = world.received[0].outcome
     assert isinstance(outcome, Failed)
     assert outcome.retry
     assert "No space left" in outcome.failure.message
 
 
-def test_work_that_the_pool_does_not_take_is_a_failure_that_the_master_hears_of(
+def test_work_that_the_pool_does_not_take_is_reported_as_a_failure(
     attempts, pool, world, monkeypatch
 ):
     def refuse(task):
@@ -680,7 +680,7 @@ def test_work_that_the_pool_does_not_take_is_a_failure_that_the_master_hears_of(
     monkeypatch.setattr(pool, "submit", refuse)
     attempts.start(order())
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert "No space left" in world.heard[0].outcome.failure.message
+    assert "No space left" in world.received[0].outcome.failure.message
 
 
 def test_a_node_without_room_takes_no_work_until_it_has_some(attempts, pool):
@@ -697,7 +697,7 @@ def test_a_silent_master_is_waited_for_once_in_a_round(attempts, world):
         attempts.start(msgspec.structs.replace(order(), attempt=job))
     world.answer = None
     send_heartbeats(attempts)
-    assert len(world.heard) == 1
+    assert len(world.received) == 1
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "../kept", "absolute", "n" * 999, "a\0b"])
@@ -713,7 +713,7 @@ def test_nothing_but_its_own_is_deleted_whatever_a_job_or_check_is_called(
     name = str(kept.parent) if name == "absolute" else name
     attempts.check(CheckFunctions(name, Functions(b"f", None, b"d")))
     assert pool.arrived.acquire(timeout=WAIT_S)
-    pool.given[AttemptId(name, "check", 0, 0)][1](Checked(), None)
+    pool.assignments[AttemptId(name, "check", 0, 0)][1](Checked(), None)
     attempts.end_job(name, blocks=True)
     assert kept.exists()
     assert of_another.exists()
@@ -729,7 +729,7 @@ def test_checks_are_bounded_in_number_and_length(attempts, pool):
     assert attempts.check(CheckFunctions("c0", functions)) == Done()  # asked once more
     for _ in range(CHECKS_KEPT_MAX):
         assert pool.arrived.acquire(timeout=WAIT_S)
-    pool.given[AttemptId("c7", "check", 0, 0)][1](Checked(), None)
+    pool.assignments[AttemptId("c7", "check", 0, 0)][1](Checked(), None)
     assert attempts.check(CheckFunctions("more", functions)) == Busy()  # nobody has heard of c7 yet
     assert attempts.verdict("c7") == CheckVerdict(True, None)
     assert attempts.check(CheckFunctions("more", functions)) == Done()

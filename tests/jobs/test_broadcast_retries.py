@@ -1,4 +1,4 @@
-"""What all nodes are told, such as the end of a job, reaches those that are busy, too."""
+"""A message to all nodes, such as the end of a job, also reaches busy ones."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def silence() -> ClusterError:
     ],
     ids=["busy for a while", "ended", "cut off", "silent for long"],
 )
-def test_a_busy_node_is_told_again(answers: list[object], asked: int) -> None:
+def test_a_message_to_a_busy_node_is_repeated(answers: list[object], asked: int) -> None:
     left = [*answers]
 
     def request(*_: object) -> object:

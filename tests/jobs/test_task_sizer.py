@@ -83,15 +83,15 @@ class Cluster:
     def _lines(self, number):
         return BlockText(BlockRef("", len(self.splits[number]), b""), "", 0, 0, TextFormat())
 
-    def later(self, seconds, call, *given):
-        heapq.heappush(self._heap, (self.now_s + seconds, next(self._order), call, given))
+    def later(self, seconds, call, *args):
+        heapq.heappush(self._heap, (self.now_s + seconds, next(self._order), call, args))
 
     def run(self):
         """The seconds until the job is done."""
         self.later(0.25, self._tick)
         while self.done_s is None:
-            self.now_s, _, call, given = heapq.heappop(self._heap)
-            call(*given)
+            self.now_s, _, call, args = heapq.heappop(self._heap)
+            call(*args)
         assert self.mapped == [[1] * len(split) for split in self.splits]
         return self.done_s
 
@@ -143,8 +143,8 @@ class Cluster:
         self.tasks += 1
         work = start.work
         if isinstance(work, ReduceWork):
-            made = ReduceOutput(OutputPart(1, b"", None), Counts())
-            self.later(LATENCY_S, self._end, Run(start, self.now_s, [], 0), made)
+            output = ReduceOutput(OutputPart(1, b"", None), Counts())
+            self.later(LATENCY_S, self._end, Run(start, self.now_s, [], 0), output)
             return
         records = self.splits[start.attempt.task]
         first = start.attempt.first
@@ -184,20 +184,22 @@ class Cluster:
         work, records = run.start.work, len(run.ends_s)
         counts = Counts(records, records, wall_s=self.now_s - run.began_s)
         if isinstance(work, WholeWork) and run.rest is None:
-            made = ReduceOutput(OutputPart(1, b"", None), counts)
+            output = ReduceOutput(OutputPart(1, b"", None), counts)
         else:
             sizes = (10,) * work.partitions
-            made = MapOutput(str(run.start.attempt), sizes, counts, rest=run.rest)
-        self._end(run, made)
+            output = MapOutput(str(run.start.attempt), sizes, counts, rest=run.rest)
+        self._end(run, output)
 
-    def _end(self, run, made):
+    def _end(self, run, output):
         at = run.start.node
         run.stopped = True
         del self._here[at][run.start.attempt]
         self._free[at] += 1
         self._fill(at)
         self.later(
-            LATENCY_S, self.feed, AttemptEnded(run.start.attempt, run.start.attempt.epoch, at, made)
+            LATENCY_S,
+            self.feed,
+            AttemptEnded(run.start.attempt, run.start.attempt.epoch, at, output),
         )
 
 

@@ -1,4 +1,4 @@
-"""How much is asked of a node at a time: links of any speed, and nodes that come to a halt."""
+"""The size of shuffle requests adapts to links of any speed, and to nodes that stall."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from map_reduce.jobs.executor.fetch_window import (
     BYTES_MAX,
     BYTES_MIN,
+    IN_FLIGHT_MAX,
     QUICK_S,
     SLOW_S,
     TIMEOUT_S,
-    UNDER_WAY_MAX,
     FetchWindow,
     timeout_s,
 )
@@ -23,10 +23,10 @@ def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
     how many were under way."""
     came = []
     while len(came) < answers:
-        size, under_way = pace.bytes_max, pace.under_way_max
+        size, under_way = pace.bytes_max, pace.in_flight_max
         seconds = latency_s + nodes * under_way * size / bytes_per_s
         if seconds <= timeout_s(size):
-            pace.took(size, seconds)
+            pace.note_answer(size, seconds)
             came.append((size, under_way))
         else:
             assert pace.failed(size), f"{bytes_per_s} bytes/s are taken for an unreachable node"
@@ -42,8 +42,8 @@ def test_no_link_seems_dead_over_which_the_smallest_pieces_come_in_time(bytes_pe
 @pytest.mark.parametrize(
     ("bytes_per_s", "nodes", "settled"),
     [
-        (100_000_000, 2, (BYTES_MAX, UNDER_WAY_MAX)),
-        (5_000_000, 1, (BYTES_MAX, UNDER_WAY_MAX)),
+        (100_000_000, 2, (BYTES_MAX, IN_FLIGHT_MAX)),
+        (5_000_000, 1, (BYTES_MAX, IN_FLIGHT_MAX)),
         (2_000_000, 1, (BYTES_MAX, 1)),
         (500_000, 1, (256 << 10, 1)),
         (500_000, 2, (128 << 10, 1)),
@@ -60,35 +60,35 @@ def test_the_fetch_window_settles_at_the_capacity_of_the_link(bytes_per_s, nodes
 def test_a_fast_link_is_used_whole_after_a_few_answers(latency_s):
     came = over_a_link(FetchWindow(), 1e9, 1, 6, latency_s)
     assert came[0] == (BYTES_MIN, 1)
-    assert came[-1] == (BYTES_MAX, UNDER_WAY_MAX)
+    assert came[-1] == (BYTES_MAX, IN_FLIGHT_MAX)
 
 
 def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
     pace = FetchWindow()
-    pace.took(BYTES_MIN, 0.001)
-    assert pace.under_way_max == UNDER_WAY_MAX
-    pace.took(1000, SLOW_S + 0.1)
-    assert pace.under_way_max == 1
-    pace.took(1000, QUICK_S)  # neither slow nor quick
-    assert pace.under_way_max == 1
-    pace.took(1000, 0.001)
-    assert pace.under_way_max == UNDER_WAY_MAX
+    pace.note_answer(BYTES_MIN, 0.001)
+    assert pace.in_flight_max == IN_FLIGHT_MAX
+    pace.note_answer(1000, SLOW_S + 0.1)
+    assert pace.in_flight_max == 1
+    pace.note_answer(1000, QUICK_S)  # neither slow nor quick
+    assert pace.in_flight_max == 1
+    pace.note_answer(1000, 0.001)
+    assert pace.in_flight_max == IN_FLIGHT_MAX
     pace.failed(1000)
-    assert pace.under_way_max == 1
+    assert pace.in_flight_max == 1
 
 
 def test_answers_that_were_slow_together_count_once():
     pace = FetchWindow()
-    pace.took(512 << 10, 0.01)
+    pace.note_answer(512 << 10, 0.01)
     for _ in range(3):
-        pace.took(BYTES_MAX, 2 * SLOW_S)
+        pace.note_answer(BYTES_MAX, 2 * SLOW_S)
     assert pace.bytes_max == BYTES_MAX // 2
 
 
 def test_quick_answers_to_small_requests_say_nothing_of_large_ones():
     pace = FetchWindow()
     for _ in range(10):
-        pace.took(1000, 0.001)
+        pace.note_answer(1000, 0.001)
     assert pace.bytes_max == BYTES_MIN
 
 
@@ -104,6 +104,6 @@ def test_a_request_without_an_answer_is_repeated_once_and_smaller(length_bytes):
 def test_sizes_stay_within_their_bounds(answers):
     pace = FetchWindow()
     for length_bytes, seconds in answers:
-        pace.took(length_bytes, seconds)
+        pace.note_answer(length_bytes, seconds)
         assert BYTES_MIN <= pace.bytes_max <= BYTES_MAX
-        assert 1 <= pace.under_way_max <= UNDER_WAY_MAX
+        assert 1 <= pace.in_flight_max <= IN_FLIGHT_MAX

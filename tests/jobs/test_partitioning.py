@@ -1,3 +1,5 @@
+"""How a job's input becomes map tasks, and its partitions become reduce tasks."""
+
 from itertools import combinations, pairwise
 
 import pytest

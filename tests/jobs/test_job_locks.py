@@ -1,4 +1,4 @@
-"""What several threads share is touched with its lock held only.
+"""State that several threads share is used only with its lock held.
 
 Nobody notices a lock that is not taken until two threads meet, which may take a year. So whole jobs
 are simulated, where one thread is all nodes, and what a lock guards checks that this one is held.
@@ -34,7 +34,7 @@ from map_reduce.testing.simulator.plan import draw_plan
 from simulation.jobs.work import carry_out
 
 
-class Shut:
+class LockChecked:
     """An object whose attributes are looked up with the lock held."""
 
     def __init__(self, what: Any, lock: Any) -> None:
@@ -46,8 +46,8 @@ class Shut:
 
 
 LOCKED_IN_MASTER = {
-    *("_name", "_journal", "_scheduler", "_writing", "_unwritten", "_ending"),
-    *("_is_waiting", "_waiting_for", "_last_word"),
+    *("_name", "_journal", "_scheduler", "_writing", "_pending_batch", "_ending"),
+    *("_is_waiting", "_waiting_for", "_end_notice"),
 }
 """The attributes of a master that its lock guards."""
 
@@ -68,8 +68,8 @@ class GuardedMailbox(Mailbox[Any]):
 class GuardedMaster(JobMaster):
     """Its attributes change with their lock held, and its progress is read with it."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self._made = True
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -85,55 +85,57 @@ class GuardedMaster(JobMaster):
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The masters and attempts of all nodes that are simulated meanwhile."""
-    found: list[Any] = []
+    instances: list[Any] = []
 
     def after(kind: type, then: Any) -> None:
-        plain: Any = kind.__init__  # type: ignore[misc]
+        original: Any = kind.__init__  # type: ignore[misc]
 
-        def init(self: Any, *given: Any, **settings: Any) -> None:
-            plain(self, *given, **settings)
+        def init(self: Any, *args: Any, **settings: Any) -> None:
+            original(self, *args, **settings)
             then(self)
 
         monkeypatch.setattr(kind, "__init__", init)
 
-    def shut(self: Any) -> None:
-        self._state = self._reporter._state = Shut(self._state, self._lock)
+    def check_lock(self: Any) -> None:
+        self._state = self._reporter._state = LockChecked(self._state, self._lock)
         guard(self._checker, self._checker._lock, "_checks")
 
     def watch(self: Any) -> None:
-        guard(self, self._lock, "_jobs", "_views")
-        GuardedWatch.lock = Either([*getattr(GuardedWatch, "lock", ()), self._lock])
+        guard(self, self._lock, "_jobs", "_endings")
+        GuardedWatch.lock = AnyLock([*getattr(GuardedWatch, "lock", ()), self._lock])
 
-    after(Attempts, shut)
-    after(Attempts, found.append)
+    after(Attempts, check_lock)
+    after(Attempts, instances.append)
     after(Watcher, watch)
     after(Masters, lambda self: guard(self, self._lock, "_jobs", "_released"))
-    after(Masters, found.append)
+    after(Masters, instances.append)
     monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
     monkeypatch.setattr(master_module, "Mailbox", GuardedMailbox)
     monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
-    return found
+    return instances
 
 
-class Either(list[Any]):
+class AnyLock(list[Any]):
     """One of several locks: there is one thread, which holds that of the node that it is."""
 
     def locked(self) -> bool:
         return any(lock.locked() for lock in self)
 
 
-GuardedWatch = guarded(JobWatch, "heard", "unheard", "read", "lost", "step")
+GuardedWatch = guarded(
+    JobWatch, "note_answer", "note_silence", "note_record", "note_other_master", "step"
+)
 
 
 def test_locks_are_taken(made: list[Any]) -> None:
     for seed in range(20):
         made.clear()
         assert carry_out(draw_plan(seed, cancels=True)).violation is None
-        for one in made:
-            if isinstance(one, Masters):
-                ask_masters(one)
+        for instance in made:
+            if isinstance(instance, Masters):
+                ask_masters(instance)
             else:
-                ask_attempts(one)
+                ask_attempts(instance)
 
 
 def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
@@ -141,7 +143,7 @@ def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
     after(run, 1)
     cut_off(run)
     after(run, 8)
-    [first] = [one for one in made[:2] if isinstance(one, Masters)]
+    [first] = [instance for instance in made[:2] if isinstance(instance, Masters)]
     assert first.lines()[0].waiting_for
     run.network.heal()
     after(run, 2)
@@ -153,7 +155,7 @@ def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
 
 
 def ask_masters(node: Masters) -> None:
-    """What is asked of them seldom, when the job is over."""
+    """Make the rare calls, which come when the job is over."""
     [job_id] = dict.keys(node.watcher._jobs)
     node.of(job_id).status(GetJob(job_id))
     node.watcher.status(GetJob(job_id))

@@ -22,10 +22,10 @@ from map_reduce.jobs.executor import shuffle
 from map_reduce.jobs.executor.fetch import Fetcher
 from map_reduce.jobs.executor.fetch_window import (
     BYTES_MIN,
+    IN_FLIGHT_MAX,
     SLOW_S,
     TIMEOUT_LARGE_S,
     TIMEOUT_S,
-    UNDER_WAY_MAX,
 )
 from map_reduce.jobs.executor.links import THREADS_MAX, Links
 from map_reduce.jobs.executor.shuffle import LostSource, Shuffling
@@ -67,7 +67,7 @@ class Peer:
         self.asked = []
         self.arrived = threading.Semaphore(0)
         self.may_answer = threading.Semaphore(0)
-        self.under_way = self.under_way_max = 0
+        self.under_way = self.in_flight_max = 0
         self._lock = threading.Lock()
         self._held = held
         self._twist = twist
@@ -82,7 +82,7 @@ class Peer:
         with self._lock:
             self.asked.append(request.body)
             self.under_way += 1
-            self.under_way_max = max(self.under_way_max, self.under_way)
+            self.in_flight_max = max(self.in_flight_max, self.under_way)
         self.arrived.release()
         if self._held:
             self.may_answer.acquire(timeout=WAIT_S)
@@ -126,17 +126,17 @@ class World:
 
     def peer(self, name, **how):
         """It is known to be quick, so several requests to it may be under way."""
-        made = Peer(self.network, name, **how)
-        self.links.took(made.address, BYTES_MIN // 2, 0.0001)
-        self._closing.callback(made.transport.close)
-        self._closing.callback(made.answer, 1000)
-        return made
+        created = Peer(self.network, name, **how)
+        self.links.note_answer(created.address, BYTES_MIN // 2, 0.0001)
+        self._closing.callback(created.transport.close)
+        self._closing.callback(created.answer, 1000)
+        return created
 
     def fetch(self, sources, task=0, shuffling=None):
         """What the reducer reads, source by source."""
         order = order_of(sources, task)
-        found = (shuffling or self.shuffling).fetch(order, order.work, lambda: self._made(task))
-        return [p.read_bytes()[offset : offset + length] for p, offset, length in found]
+        result = (shuffling or self.shuffling).fetch(order, order.work, lambda: self._made(task))
+        return [p.read_bytes()[offset : offset + length] for p, offset, length in result]
 
     def _made(self, task):
         folder = self.folder / str(task)
@@ -220,11 +220,11 @@ def order_of(sources, task=0):
     )
 
 
-class GuardedHaul(shuffle._Haul):
+class GuardedFetch(shuffle._ShuffleFetch):
     """Its plan and its end change with its lock held."""
 
-    def __init__(self, *given):
-        super().__init__(*given)
+    def __init__(self, *args):
+        super().__init__(*args)
         self.plan.lock = self._lock
         self._made = True
 
@@ -236,13 +236,13 @@ class GuardedHaul(shuffle._Haul):
 
 @pytest.fixture
 def world(tmp_path, monkeypatch):
-    monkeypatch.setattr(shuffle, "_Haul", GuardedHaul)
+    monkeypatch.setattr(shuffle, "_ShuffleFetch", GuardedFetch)
     monkeypatch.setattr(shuffle, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived"))
     with ExitStack() as closing:
-        made = World(closing, tmp_path)
-        guard(made.links, made.links._lock, "_paces")
-        guard(made.shuffling, made.shuffling._lock, "_under_way")
-        yield made
+        created = World(closing, tmp_path)
+        guard(created.links, created.links._lock, "_windows")
+        guard(created.shuffling, created.shuffling._lock, "_fetches")
+        yield created
 
 
 def test_sources_of_many_nodes_come_in_the_order_of_the_work(world):
@@ -281,17 +281,17 @@ def test_requests_of_all_nodes_are_under_way_side_by_side_up_to_the_bound_of_eac
         for task in range(2)
     ]
     for peer in peers:
-        peer.await_requests(UNDER_WAY_MAX)
+        peer.await_requests(IN_FLIGHT_MAX)
         assert not peer.arrived.acquire(blocking=False)  # whoever wants more
     for peer in peers:
         peer.answer(1000)
     for fetch in fetches:
         assert [len(data) for data in fetch.end()] == [large, large]
-    assert [peer.under_way_max for peer in peers] == [UNDER_WAY_MAX, UNDER_WAY_MAX]
+    assert [peer.in_flight_max for peer in peers] == [IN_FLIGHT_MAX, IN_FLIGHT_MAX]
 
 
 def test_there_are_no_more_requests_under_way_than_threads(world):
-    peers = [world.peer(f"p{n}", held=True) for n in range(2 * THREADS_MAX // UNDER_WAY_MAX)]
+    peers = [world.peer(f"p{n}", held=True) for n in range(2 * THREADS_MAX // IN_FLIGHT_MAX)]
     fetch = world.begin([p.keep(f"{JOB}/map/{p.address.host}", 5 * BYTES_MIN) for p in peers])
     for _ in range(THREADS_MAX):
         assert any(peer.arrived.acquire(timeout=0.01) for _ in range(1000) for peer in peers)
@@ -305,12 +305,12 @@ def test_there_are_no_more_requests_under_way_than_threads(world):
 def test_an_attempt_that_wants_little_does_not_wait_for_one_that_wants_much(world):
     peer = world.peer("a", held=True)
     much = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)], 0)
-    peer.await_requests(UNDER_WAY_MAX)
+    peer.await_requests(IN_FLIGHT_MAX)
     little = world.begin([peer.keep(f"{JOB}/map/1", 10)], 1)
     world.await_waiting(peer.address, 1)
     peer.answer(1)
     peer.await_requests(1)
-    assert peer.asked[UNDER_WAY_MAX].rows[0][0] == "1"
+    assert peer.asked[IN_FLIGHT_MAX].rows[0][0] == "1"
     peer.answer(1000)
     assert len(little.end()[0]) == 10
     assert len(much.end()[0]) == 40 * BYTES_MIN
@@ -364,7 +364,7 @@ def test_a_peer_that_dies_in_the_middle_loses_its_sources_alone(world):
         peer.keep(f"{JOB}/map/{peer.address.host}", 8 * BYTES_MIN) for peer in (dying, living)
     ]
     fetch = world.begin(sources)
-    dying.await_requests(UNDER_WAY_MAX)
+    dying.await_requests(IN_FLIGHT_MAX)
     dying.answer(1)
     dying.await_requests(1)
     closer = threading.Thread(target=dying.transport.close)
@@ -379,7 +379,7 @@ def test_a_peer_that_dies_in_the_middle_loses_its_sources_alone(world):
 def test_a_request_without_an_answer_is_repeated_smaller_and_then_given_up(world):
     silent = Scripted(Unreachable("no reply"))
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
-    world.links.took(source.node, LARGE // 2, 0.0001)
+    world.links.note_answer(source.node, LARGE // 2, 0.0001)
     with pytest.raises(LostSource) as caught:
         world.fetch([source], shuffling=world.shuffling_over(silent))
     assert caught.value.source == source
@@ -422,7 +422,7 @@ def test_a_link_that_is_too_slow_for_large_requests_carries_small_ones(world):
 
     slow = Scripted(answer)
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
-    world.links.took(source.node, LARGE // 2, 0.0001)
+    world.links.note_answer(source.node, LARGE // 2, 0.0001)
     [came] = world.fetch([source], shuffling=world.shuffling_over(slow))
     assert came == bytes(LARGE)
     assert [wanted for wanted, _ in slow.asked][:2] == [LARGE, BYTES_MIN]
@@ -431,12 +431,12 @@ def test_a_link_that_is_too_slow_for_large_requests_carries_small_ones(world):
 def test_after_a_slow_answer_less_is_asked_for_by_one_request(world):
     peer = world.peer("a", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)])
-    peer.await_requests(UNDER_WAY_MAX)
+    peer.await_requests(IN_FLIGHT_MAX)
     world.seconds += SLOW_S + 1
-    peer.answer(UNDER_WAY_MAX)
+    peer.answer(IN_FLIGHT_MAX)
     peer.await_requests(1)
-    world.await_waiting(peer.address, UNDER_WAY_MAX - 1)
-    assert peer.asked[UNDER_WAY_MAX].rows[0][2] == BYTES_MIN
+    world.await_waiting(peer.address, IN_FLIGHT_MAX - 1)
+    assert peer.asked[IN_FLIGHT_MAX].rows[0][2] == BYTES_MIN
     peer.answer(1000)
     fetch.end()
 
@@ -445,7 +445,7 @@ def test_a_node_of_which_nothing_is_known_is_asked_for_little_by_one_request(wor
     peer = Peer(world.network, "unknown", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)])
     peer.await_requests(1)
-    world.await_waiting(peer.address, UNDER_WAY_MAX - 1)
+    world.await_waiting(peer.address, IN_FLIGHT_MAX - 1)
     assert peer.asked[0].rows[0][2] == BYTES_MIN
     peer.answer(1)
     peer.await_requests(2)  # and then by more, for more
@@ -456,7 +456,7 @@ def test_a_node_of_which_nothing_is_known_is_asked_for_little_by_one_request(wor
 
 
 @pytest.mark.parametrize("error", [NotListening("gone"), Refused("no"), ProtocolError("what?")])
-def test_an_answer_that_says_all_is_not_asked_for_again(world, error):
+def test_an_answer_that_is_final_is_not_asked_for_again(world, error):
     peer = Scripted(error)
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
     with pytest.raises(LostSource) as caught:
@@ -484,13 +484,13 @@ def test_one_lost_source_ends_the_wait_for_all_others_and_nothing_more_is_asked(
     assert caught.value.source == lost
     silent.answer(1000)
     world.links.close()
-    assert len(silent.asked) <= UNDER_WAY_MAX  # those that were on their way already
+    assert len(silent.asked) <= IN_FLIGHT_MAX  # those that were on their way already
 
 
 def test_an_attempt_that_is_stopped_asks_for_nothing_more_and_others_go_on(world):
     peer = world.peer("a", held=True)
     stopped = world.begin([peer.keep(f"{JOB}/map/0", 20 * BYTES_MIN)], 0)
-    peer.await_requests(UNDER_WAY_MAX)
+    peer.await_requests(IN_FLIGHT_MAX)
     going_on = world.begin([peer.keep(f"{JOB}/map/1", 10)], 1)
     world.await_waiting(peer.address, 1)
     world.shuffling.stop(lambda attempt: attempt.task == 0)
@@ -498,15 +498,15 @@ def test_an_attempt_that_is_stopped_asks_for_nothing_more_and_others_go_on(world
         stopped.end()
     peer.answer(1000)
     assert going_on.end() == [content(f"{JOB}/map/1", 10)]
-    assert len(peer.asked) == UNDER_WAY_MAX + 1
+    assert len(peer.asked) == IN_FLIGHT_MAX + 1
 
 
 def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_path):
     fetcher = Fetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
-    fetcher._shuffling = world.shuffling
+    fetcher._shuffle = world.shuffling
     peer = world.peer("a", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 20 * BYTES_MIN)])
-    peer.await_requests(UNDER_WAY_MAX)
+    peer.await_requests(IN_FLIGHT_MAX)
     fetcher.forget_job("another")
     peer.answer(1)
     peer.await_requests(1)
@@ -517,13 +517,13 @@ def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_p
 
 def test_a_node_that_closes_fetches_nothing_more(world, tmp_path):
     fetcher = Fetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
-    fetcher._shuffling = world.shuffling
+    fetcher._shuffle = world.shuffling
     fetcher.close()
     with pytest.raises(Refused):
         world.fetch([world.peer("a").keep(f"{JOB}/map/0", 10)])
 
 
-def test_an_attempt_that_nobody_wants_any_more_asks_for_nothing(world):
+def test_an_attempt_that_is_no_longer_wanted_asks_for_nothing(world):
     peer = world.peer("a")
     world.unwanted.add(order_of([]).attempt)
     with pytest.raises(Refused, match="was cancelled"):
@@ -536,7 +536,7 @@ def test_a_node_that_closes_in_the_middle_waits_for_nothing(world):
     fetches = [
         world.begin([peer.keep(f"{JOB}/map/{task}", 20 * BYTES_MIN)], task) for task in range(3)
     ]
-    peer.await_requests(UNDER_WAY_MAX)
+    peer.await_requests(IN_FLIGHT_MAX)
     world.shuffling.close()
     for fetch in fetches:
         with pytest.raises(Refused):
@@ -546,7 +546,7 @@ def test_a_node_that_closes_in_the_middle_waits_for_nothing(world):
     assert not [t for t in threading.enumerate() if t.name.startswith("map-reduce-links")]
     with pytest.raises(Refused):
         world.fetch([peer.keep(f"{JOB}/map/9", 10)])
-    assert len(peer.asked) == UNDER_WAY_MAX
+    assert len(peer.asked) == IN_FLIGHT_MAX
 
 
 def test_ranges_are_answered_one_after_another():

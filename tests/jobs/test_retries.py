@@ -62,7 +62,7 @@ def timeout(suspect=None):
     return Failed(Failure("TaskTimeoutError", "too long"), retry=True, suspect=suspect)
 
 
-def test_an_exception_is_tried_again_once_elsewhere_with_care():
+def test_an_exception_is_tried_again_once_elsewhere_with_tracing():
     cluster = cluster_of()
     fail(cluster, failed_at("map", 7))
     first, second = starts_of(cluster)
@@ -319,12 +319,12 @@ def bad(count, first=0):
 def end_map(cluster, task, skipped):
     partitions = cluster.scheduler.ledger.partitions
     tally = Tally(records_skipped=skipped, skipped=bad(skipped, 100 * task))
-    made = MapOutput(f"{task}-0", sizes_of(task, partitions), Counts(10), tally)
-    cluster.end_one("map", task, made)
+    output = MapOutput(f"{task}-0", sizes_of(task, partitions), Counts(10), tally)
+    cluster.end_one("map", task, output)
     cluster.take_all()
 
 
-def test_attempts_are_told_how_many_may_still_be_left_out():
+def test_attempts_get_how_many_may_still_be_left_out():
     cluster = cluster_of(splits=8, rules=TaskRules(True, 5), nodes=(A,))
     assert {start.skipping for start in cluster.all_starts} == {Skipping(5)}
     end_map(cluster, 0, 3)
@@ -358,16 +358,16 @@ def test_killers_count_too():
     assert "  record 7: 7: ValueError" in failure_of(cluster).message.splitlines()
 
 
-def test_an_attempt_that_leaves_out_too_much_tells_of_other_tasks_too():
+def test_an_attempt_that_leaves_out_too_much_also_names_the_skips_of_other_tasks():
     cluster = cluster_of(rules=TaskRules(True, 3))
     end_map(cluster, 1, 1)
     fail(cluster, Failed(Failure("BadRecordsError", "more than may be"), retry=False))
-    told = failure_of(cluster).message
-    assert told.startswith("more than may be\nOther tasks had already left out")
-    assert "  record 100: ValueError" in told
+    message = failure_of(cluster).message
+    assert message.startswith("more than may be\nOther tasks had already left out")
+    assert "  record 100: ValueError" in message
 
 
-def test_a_share_is_told_when_all_is_mapped():
+def test_the_skipped_share_is_checked_when_all_is_mapped():
     for skipped, ends in ((3, False), (4, True)):  # of 30
         cluster = cluster_of(rules=TaskRules(True, -1, 0.1))
         end_map(cluster, 0, skipped)
@@ -380,11 +380,11 @@ def test_a_share_is_told_when_all_is_mapped():
     )
 
 
-def test_a_share_of_keys_is_told_at_the_end():
+def test_the_skipped_share_of_keys_is_checked_at_the_end():
     for skipped, fails in ((1, False), (2, True)):
         cluster = cluster_of(splits=1, rules=TaskRules(True, -1, 0.1))
-        made = ReduceOutput(OutputPart(10 - skipped, b"", None), Counts(5), Tally((), 0, skipped))
-        cluster.end_one("map", 0, made)
+        output = ReduceOutput(OutputPart(10 - skipped, b"", None), Counts(5), Tally((), 0, skipped))
+        cluster.end_one("map", 0, output)
         assert (cluster.ending.failure is not None) == fails
 
 

@@ -1,4 +1,4 @@
-"""What the records of a job hold."""
+"""The stored format of a job's records."""
 
 import msgspec
 import pytest
@@ -50,8 +50,8 @@ def test_records_of_version_0_1_are_read():
     """They also say whether ints were added up, in the last field of a win and of a state."""
     assert JobState.decode(msgspec.msgpack.encode([[3, 7], None, "", False])) == JobState((3, 7))
     win = [4, 1, 2, NODE, "job/map/4.2.1", [0, 5], Counts(1, 2), TALLY, True]
-    (found,) = Shard.decode(msgspec.msgpack.encode([[win], [], []])).maps
-    assert (found.name, found.tally, found.first, found.last) == (win[4], TALLY, 0, None)
+    (result,) = Shard.decode(msgspec.msgpack.encode([[win], [], []])).maps
+    assert (result.name, result.tally, result.first, result.last) == (win[4], TALLY, 0, None)
 
 
 @pytest.mark.parametrize("kind", [JobState, Shard])

@@ -57,7 +57,7 @@ def test_a_new_master_confirms_an_unrecorded_failure_again():
     assert cluster.ending.failure
 
 
-def test_the_next_master_is_as_careful_and_keeps_away_from_the_same_nodes():
+def test_the_next_master_also_traces_records_and_avoids_the_same_nodes():
     cluster = cluster_of(attempts_max=10)
     where = starts_of(cluster)[0].node
     fail(cluster, died())
@@ -111,7 +111,7 @@ def test_a_failure_that_is_reported_to_both_masters_counts_once():
     cluster.check_result()
 
 
-def test_they_keep_nobody_waiting():
+def test_failure_histories_delay_no_task():
     cluster = cluster_of(2)
     cluster.writes_at_once = False
     fail(cluster, died())

@@ -37,23 +37,23 @@ def tail_of(count=6, kind=lines, nodes=(A, B, C), last=A, **settings):
 
 
 def pass_time(cluster, seconds, bytes_in=None):
-    """Nodes give signs of life; ``bytes_in`` says how far attempts are by then."""
+    """Nodes give heartbeats; ``bytes_in`` says how far attempts are by then."""
     for _ in range(round(seconds * 4)):
         cluster.now_s += 0.25
         for at, node in list(cluster.nodes.items()):
-            told = [Running(id_, 0, (bytes_in or {}).get(id_, 0)) for id_ in node.running]
-            cluster.feed(AttemptsRunning("job", at, tuple(told)))
+            running = [Running(id_, 0, (bytes_in or {}).get(id_, 0)) for id_ in node.running]
+            cluster.feed(AttemptsRunning("job", at, tuple(running)))
         cluster.tick(0.0, signs=False)
 
 
 def backups_of(cluster):
     """(node, attempt) of those begun as backups."""
-    by_task, found = {}, []
+    by_task, result = {}, []
     for start in cluster.all_starts:
         if (start.attempt.phase, start.attempt.task) in by_task:
-            found.append((start.node, start.attempt))
+            result.append((start.node, start.attempt))
         by_task[start.attempt.phase, start.attempt.task] = start
-    return found
+    return result
 
 
 def test_a_task_that_lags_is_begun_on_another_node_and_counts_once():
@@ -176,7 +176,7 @@ def test_a_job_of_one_task_has_a_backup_only_when_half_its_time_is_over():
     cluster.check_result()
 
 
-def test_the_time_is_that_of_the_job_where_it_says_so():
+def test_the_time_limit_of_the_job_is_used_if_it_has_one():
     rules = TaskRules(timeout_s=10.0)
     cluster = cluster_of(msgspec.structs.replace(job(lines(0)), rules=rules), timeout_s=100.0)
     cluster.join(A, B)
@@ -249,7 +249,7 @@ def test_a_slow_node_is_given_tasks_last_and_none_to_wait_there():
     assert on_nodes == {A: 1, B: 2, C: 2}
 
 
-def test_two_brisk_tasks_wait_for_each_slot_until_one_takes_long():
+def test_two_short_tasks_wait_for_each_slot_until_one_takes_long():
     cluster = cluster_of(job(*map(lines, range(40))))
     cluster.join(A, slots=2)
     node = cluster.scheduler.nodes.get(A)
@@ -267,13 +267,13 @@ def test_two_brisk_tasks_wait_for_each_slot_until_one_takes_long():
     cluster.check_result()
 
 
-def test_no_brisk_task_waits_where_tasks_are_few():
+def test_no_short_task_waits_where_tasks_are_few():
     cluster = cluster_of(job(*map(lines, range(8))))
     cluster.join(A, B, slots=1)
     for _ in range(3):
         cluster.take_all()
         cluster.feed(cluster.end(*cluster.running()[0]))
-    assert cluster.scheduler.nodes.brisk
+    assert cluster.scheduler.nodes.has_short_tasks
     assert len(cluster.scheduler.map_queue) == 2  # for whoever is free first
 
 
@@ -438,7 +438,7 @@ def test_a_task_that_has_begun_behind_other_jobs_stays_on_its_node():
     queue_behind_others(cluster)
     start = queue_behind_others(cluster)
     for _ in range(20):
-        cluster.tick()  # the signs of life say how far it is
+        cluster.tick()  # the heartbeats say how far it is
     assert cluster.running() == [(start.node, start.attempt)]
     assert len(cluster.all_starts) == 2
 

@@ -8,7 +8,7 @@ import pytest
 
 from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.long_poll import (
-    DESCRIPTORS_EACH,
+    DESCRIPTORS_PER_POLL,
     HOLDS_MAX,
     Holds,
     RequestHold,
@@ -41,7 +41,7 @@ class Board:
         return hold
 
     def is_empty(self) -> bool:
-        return not self.holds._open and not self.changes._waiting
+        return not self.holds._polls and not self.changes._waiting
 
 
 @pytest.mark.parametrize("body", [GetJob("a"), GetCheck("a"), Ping()], ids=repr)
@@ -97,7 +97,7 @@ def test_a_change_while_it_is_looked_for_is_not_missed() -> None:
     assert board.woken == ["at once"]
 
 
-def test_beyond_the_bound_nobody_is_held_until_there_is_room() -> None:
+def test_beyond_the_bound_no_request_is_held_until_there_is_room() -> None:
     board = Board(holds_max=2)
     first, _ = board.held("a"), board.held("b")
     assert board.hold(GetJob("c", hold_s=1.0)) is None
@@ -130,14 +130,14 @@ def test_a_fault_in_looking_leaves_nothing() -> None:
     holds = Holds(board.changes, faulty, bool, holds_max=1)
     with pytest.raises(ValueError, match="a defect"):
         holds.to_hold(Request("", None, GetJob("a", hold_s=1.0)))
-    assert not holds._open
+    assert not holds._polls
     assert board.is_empty()
 
 
 @pytest.mark.parametrize(
     ("descriptors", "holds"),
     [
-        (256, 256 // DESCRIPTORS_EACH),
+        (256, 256 // DESCRIPTORS_PER_POLL),
         (1 << 20, HOLDS_MAX),
         (resource.RLIM_INFINITY, HOLDS_MAX),
     ],

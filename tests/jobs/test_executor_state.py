@@ -1,8 +1,8 @@
-"""A node's answers and reports to masters that come and go."""
+"""The executor's state: its answers and reports to masters that come and go."""
 
 from itertools import count
 
-from map_reduce.jobs.executor.state import SIGNS_AT_ONCE_MAX, Services
+from map_reduce.jobs.executor.state import HEARTBEATS_AT_ONCE_MAX, Services
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,
@@ -30,7 +30,7 @@ def services(now_s=lambda: 0.0):
         attempts_max=8,
         give_up_s=30,
         is_over=lambda job_id: False,
-        holds=lambda name: True,
+        has_output=lambda name: True,
     )
 
 
@@ -116,38 +116,38 @@ def test_nothing_is_remembered_of_a_job_that_has_ended():
     assert not here.unreported
 
 
-def test_jobs_that_were_turned_away_are_told_of_room_in_their_turn():
+def test_jobs_that_were_refused_are_invited_in_order():
     here = services(count().__next__)
     at_work = [order(job=f"job{number}") for number in range(8)]
     taken = [one for one in at_work if here.take(one) == (Done(), True)]
     for job, priority in (("late", 1.0), ("later", 1.0), ("urgent", 100.0)):
         assert here.take(order(job=job, priority=priority)) == (Busy(), False)
 
-    def told(**options):
+    def invited(**options):
         return [message.job_id for _, message in here.invitations(ME, **options)]
 
-    assert told() == []
+    assert invited() == []
     here.end_job(taken.pop().attempt.job_id)
-    assert told() == ["urgent"]
-    assert told() == [], "its order is under way"
+    assert invited() == ["urgent"]
+    assert invited() == [], "its order is under way"
     here.end_job(taken.pop().attempt.job_id)
     assert here.invitations(ME) == [(FIRST, RoomAgain("late", ME))]
-    assert told(again=True) == ["later"], "nothing came of the others"
+    assert invited(again=True) == ["later"], "nothing came of the others"
 
 
-def test_of_many_masters_each_hears_of_the_node_less_often_but_long_before_it_counts_as_dead():
+def test_of_many_masters_each_gets_heartbeats_less_often_but_long_before_it_counts_as_dead():
     now = [0.0]
     few, many = services(lambda: now[0]), services(lambda: now[0])
-    for number in range(SIGNS_AT_ONCE_MAX):
+    for number in range(HEARTBEATS_AT_ONCE_MAX):
         few.take(order(job=f"job{number}"))
     for number in range(10_000):
         many.take(order(job=f"job{number}"))
     for here in (few, many):
-        assert here.signs_due() == here.masters()
-    assert few.signs_due() == few.masters()
-    assert many.signs_due() == {}
+        assert here.heartbeats_due() == here.masters()
+    assert few.heartbeats_due() == few.masters()
+    assert many.heartbeats_due() == {}
     now[0] += TASKS_SILENT_S / 3
-    assert many.signs_due() == many.masters()
+    assert many.heartbeats_due() == many.masters()
 
 
 def test_an_attempt_waits_behind_other_jobs_only_if_their_attempts_use_the_slots():

@@ -34,8 +34,8 @@ def end_map(cluster, task):
     partitions = cluster.scheduler.ledger.partitions
     name = f"{task}-{attempt.epoch}.{attempt.number}"
     cluster.nodes[at].outputs[name] = task
-    made = MapOutput(name, sizes_of(task, partitions), counts(task))
-    cluster.feed(cluster.end(at, attempt, made))
+    output = MapOutput(name, sizes_of(task, partitions), counts(task))
+    cluster.feed(cluster.end(at, attempt, output))
 
 
 def figures(cluster):
@@ -48,23 +48,25 @@ def test_sums_are_of_the_tasks_that_count_and_the_end_has_them():
     for task in range(4):
         end_map(cluster, task)
     cluster.settle()
-    found = cluster.scheduler.ending.figures
-    assert found == figures(cluster)
-    assert found.cpu_s == 1.0 + 0.5 + 0.25 + 0.125
-    assert found.watched_s == pytest.approx(2 * found.in_user_code_s) == 5.0
-    assert found.input_bytes == 4 * 100 + 6
-    assert found.spilled_bytes == 6000
+    result = cluster.scheduler.ending.figures
+    assert result == figures(cluster)
+    assert result.cpu_s == 1.0 + 0.5 + 0.25 + 0.125
+    assert result.watched_s == pytest.approx(2 * result.in_user_code_s) == 5.0
+    assert result.input_bytes == 4 * 100 + 6
+    assert result.spilled_bytes == 6000
     partitions = cluster.scheduler.ledger.partitions
     written = [sizes_of(task, partitions) for task in range(4)]
-    assert found.shuffled_bytes == sum(map(sum, written)) == found.reduce_bytes.total
-    assert found.partition_bytes == spread(map(sum, zip(*written, strict=True)))
-    assert found.map_s == Spread(4, 10.0, 3.0, 4.0)
-    assert found.reduce_s.count == found.reduce_bytes.count == len(cluster.scheduler.ledger.finals)
-    assert (found.nodes, found.slots, found.partitions) == (2, 4, partitions)
-    assert (found.attempts, found.repeated) == (4 + found.reduce_s.count, 0)
+    assert result.shuffled_bytes == sum(map(sum, written)) == result.reduce_bytes.total
+    assert result.partition_bytes == spread(map(sum, zip(*written, strict=True)))
+    assert result.map_s == Spread(4, 10.0, 3.0, 4.0)
+    assert (
+        result.reduce_s.count == result.reduce_bytes.count == len(cluster.scheduler.ledger.finals)
+    )
+    assert (result.nodes, result.slots, result.partitions) == (2, 4, partitions)
+    assert (result.attempts, result.repeated) == (4 + result.reduce_s.count, 0)
 
 
-def test_a_task_that_runs_again_counts_once_and_its_attempts_are_told():
+def test_a_task_that_runs_again_counts_once_and_all_its_attempts_are_counted():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     end_map(cluster, 1)
@@ -100,20 +102,20 @@ def test_only_blocks_of_the_job_itself_count_as_stored(name, stored):
     cluster = cluster_of([whole], member(1))
     cluster.take_all()
     [(at, attempt)] = cluster.running()
-    made = ReduceOutput(OutputPart(3, b"", BlockRef("out", 50, b"")), counts(0))
-    cluster.feed(cluster.end(at, attempt, made))
-    found = cluster.scheduler.ending.figures
-    assert found.stored_bytes == stored
-    assert found.split_bytes == Spread(1, 700.0, 700.0, 700.0)
-    assert found.map_s.count == 1
-    assert found.reduce_s.count == found.shuffled_bytes == 0
+    output = ReduceOutput(OutputPart(3, b"", BlockRef("out", 50, b"")), counts(0))
+    cluster.feed(cluster.end(at, attempt, output))
+    result = cluster.scheduler.ending.figures
+    assert result.stored_bytes == stored
+    assert result.split_bytes == Spread(1, 700.0, 700.0, 700.0)
+    assert result.map_s.count == 1
+    assert result.reduce_s.count == result.shuffled_bytes == 0
 
 
 @given(st.lists(st.integers(0, 10**12)))
 def test_spread(values):
-    found = spread(values)
-    assert (found.count, found.total) == (len(values), sum(values))
+    result = spread(values)
+    assert (result.count, result.total) == (len(values), sum(values))
     if values:
-        assert found.largest == max(values)
-        assert sum(value < found.median for value in values) <= len(values) / 2
-        assert sum(value > found.median for value in values) <= len(values) / 2
+        assert result.largest == max(values)
+        assert sum(value < result.median for value in values) <= len(values) / 2
+        assert sum(value > result.median for value in values) <= len(values) / 2

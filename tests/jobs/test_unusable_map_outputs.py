@@ -1,4 +1,4 @@
-"""Map outputs for which a reduce task has no use: these maps run once more, and are told so."""
+"""A map task runs again, with a flag, if a reduce task cannot use its output."""
 
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 

@@ -43,13 +43,13 @@ def test_a_change_before_asking_does_not() -> None:
 
 
 def test_a_thread_that_is_notified_waits_longer_between_requests() -> None:
-    told, untold = Event(), Event()
-    Hearing(told, told=True).pause(1.0, 2.0)
-    Hearing(untold, told=False).pause(1.0, 2.0)
-    assert (told.waited_s, untold.waited_s) == ([2.0], [1.0])
+    notified, not_notified = Event(), Event()
+    Hearing(notified, told=True).pause(1.0, 2.0)
+    Hearing(not_notified, told=False).pause(1.0, 2.0)
+    assert (notified.waited_s, not_notified.waited_s) == ([2.0], [1.0])
 
 
-def test_nodes_hold_their_answers_where_nobody_here_tells() -> None:
+def test_requests_are_held_if_the_node_is_in_another_process() -> None:
     assert Hearing(Event(), told=True).listen(LONG_S) == 0.0
     assert Hearing(Event(), told=False).listen(LONG_S) == LONG_S
     assert Hearing(Event(), told=False).listen(-1.0) == 0.0
@@ -68,16 +68,16 @@ def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
     assert event.waited_s == [1.0]
 
 
-def test_changes_of_other_names_wake_nobody_and_nothing_is_kept_of_who_has_gone() -> None:
+def test_changes_of_other_names_wake_no_listener_and_removed_listeners_are_forgotten() -> None:
     changes = Changes()
     with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
         changes.note("a")
-        heard = [event.is_set() for event in (first, other, same)]
-    assert heard == [True, False, True]
+        received = [event.is_set() for event in (first, other, same)]
+    assert received == [True, False, True]
     assert not changes._waiting
 
 
-def test_the_end_of_a_job_is_told_in_the_process_of_its_node() -> None:
+def test_the_end_of_a_job_is_announced_in_the_process_of_its_node() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(
             [1, 2], lambda key, value: [(0, value)], lambda key, values: sum(values)

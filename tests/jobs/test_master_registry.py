@@ -1,4 +1,4 @@
-"""What a node's masters do for jobs, in a ring that is simulated."""
+"""The masters of a node, in a simulated ring."""
 
 from __future__ import annotations
 
@@ -61,27 +61,27 @@ def test_nodes_get_one_message_about_a_job_that_is_released_at_its_end(
     run = run_of()
     master, other = run.nodes[:2]
     job_id = run.cluster.spec.job_id
-    heard: list[bool] = []
-    other.jobs.end = lambda job_id, blocks: heard.append(blocks)  # type: ignore[method-assign]
+    received: list[bool] = []
+    other.jobs.end = lambda job_id, blocks: received.append(blocks)  # type: ignore[method-assign]
     while not master.masters.has_news(GetJob(job_id, begun=True)):
         after(run, 0.01)
     if released:
         master.masters.release(ReleaseJob(job_id))
     after(run, 1)
-    assert heard == messages
+    assert received == messages
 
 
-def test_the_others_hear_of_the_end_of_a_job_that_its_master_is_told_to_forget() -> None:
+def test_the_end_of_a_job_is_announced_even_if_its_master_must_forget_it() -> None:
     run = run_of()
     master, other = run.nodes[:2]
     job_id = run.cluster.spec.job_id
-    heard: list[str] = []
-    other.jobs.end = lambda job_id, blocks: heard.append(job_id)  # type: ignore[method-assign]
+    received: list[str] = []
+    other.jobs.end = lambda job_id, blocks: received.append(job_id)  # type: ignore[method-assign]
     while not master.masters.has_news(GetJob(job_id, begun=True)):
         after(run, 0.01)
     master.masters.over(job_id, blocks=True)
     after(run, 1)
-    assert heard == [job_id]
+    assert received == [job_id]
 
 
 def test_the_first_tasks_are_given_out_at_once() -> None:
@@ -103,7 +103,7 @@ def test_there_is_news_of_a_job_when_it_begins_and_when_it_ends() -> None:
     assert masters.has_news(GetJob("another"))
 
 
-def test_the_master_of_a_job_that_nobody_wants_ends_at_once() -> None:
+def test_the_master_of_a_released_job_ends_at_once() -> None:
     run = run_of(100)
     after(run, 1)
     masters = run.nodes[0].masters
@@ -117,11 +117,11 @@ def test_records_that_a_long_job_will_need_are_written_at_its_beginning() -> Non
     after(run, 3)
     spec = run.cluster.spec
     wanted = len([*labels(len(spec.splits), spec.partitions, spec.partitions)])
-    held = [one for one in run.nodes[0]._acceptor.all_held() if one.state is not None]
-    assert len(held) == 1 + wanted > 5
+    records = [one for one in run.nodes[0]._acceptor.all_held() if one.state is not None]
+    assert len(records) == 1 + wanted > 5
 
 
-def test_a_master_that_others_have_given_up_is_none_any_more() -> None:
+def test_a_master_that_was_replaced_steps_down() -> None:
     run = run_of(60, submitted_at_s=time.time() - 91)
     after(run, 1)
     first = run.nodes[0]
@@ -155,7 +155,9 @@ def test_a_node_that_leaves_hands_its_jobs_over() -> None:
     assert masters == [first.member, None]
 
 
-def test_a_master_says_once_whom_it_waits_for_and_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     run = run_of(60)
     after(run, 1)
@@ -172,7 +174,7 @@ def test_a_master_says_once_whom_it_waits_for_and_goes_on(caplog: pytest.LogCapt
     assert {node.masters.epoch_of(run.cluster.spec.job_id) for node in run.nodes} == {OVER}
 
 
-def test_a_job_that_no_master_could_see_to_fails_with_a_reason() -> None:
+def test_a_job_that_no_master_could_run_fails_with_a_reason() -> None:
     run = run_of(partitions=0)
     after(run, 2)
     status = run.nodes[0].handle(GetJob(run.cluster.spec.job_id), None)
@@ -200,34 +202,34 @@ def test_a_master_gives_out_no_task_of_a_job_that_was_cancelled_before_it() -> N
 def test_for_a_new_master_only_the_outputs_of_listed_nodes_count() -> None:
     run = run_of(60)
     after(run, 4)
-    heard: list[AdoptJob] = []
+    received: list[AdoptJob] = []
     for node in run.nodes:
 
-        def adopt(message: AdoptJob, plain: Any = node.jobs._answers[AdoptJob]) -> Any:
-            heard.append(message)
-            return plain(message)
+        def adopt(message: AdoptJob, original: Any = node.jobs._answers[AdoptJob]) -> Any:
+            received.append(message)
+            return original(message)
 
         node.jobs._answers[AdoptJob] = adopt
     for node in run.nodes[:2]:
         run.gone_s[node.number] = run.world.now_s()
         node.up = False
-    while len(heard) < 3:
+    while len(received) < 3:
         after(run, 1)
-    here = bits_of(output.task for message in heard for output in message.outputs)
+    here = bits_of(output.task for message in received for output in message.outputs)
     assert here
-    assert {message.committed_maps for message in heard} == {here}
+    assert {message.committed_maps for message in received} == {here}
 
 
 @pytest.mark.parametrize("was_sent", [True, False])
-def test_a_node_is_told_to_stop_what_it_was_told_to_start(was_sent: bool) -> None:
-    told: list[Any] = []
+def test_a_stop_order_follows_a_start_order_that_was_sent(was_sent: bool) -> None:
+    sent: list[Any] = []
     post: Any = SimpleNamespace(
         withdraw=lambda node, attempt: not was_sent,
-        put=lambda node, key, order, answered: told.append((node, order)),
+        put=lambda node, key, order, answered: sent.append((node, order)),
     )
     spec: Any = SimpleNamespace(rules=TaskRules())
-    Orders(post, Address("me", 1), spec, 3, 60.0, told.append).stop(Stop(NODE, ATTEMPT))
-    assert told == ([(NODE.address, StopAttempt(ATTEMPT, 3))] if was_sent else [])
+    Orders(post, Address("me", 1), spec, 3, 60.0, sent.append).stop(Stop(NODE, ATTEMPT))
+    assert sent == ([(NODE.address, StopAttempt(ATTEMPT, 3))] if was_sent else [])
 
 
 @pytest.mark.parametrize(
@@ -240,13 +242,13 @@ def test_a_node_is_told_to_stop_what_it_was_told_to_start(was_sent: bool) -> Non
         (Unreachable("silent"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="silent")),
     ],
 )
-def test_the_scheduler_hears_what_a_node_says_to_an_order(answer: Any, event: Any) -> None:
-    heard: list[Any] = []
+def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> None:
+    received: list[Any] = []
     post: Any = SimpleNamespace(put=lambda node, key, order, answered: answered(answer))
     spec: Any = SimpleNamespace(rules=TaskRules(), functions=Functions(b"", None, b""))
-    orders = Orders(post, Address("me", 1), spec, 3, 60.0, heard.append)
+    orders = Orders(post, Address("me", 1), spec, 3, 60.0, received.append)
     orders.start(Start(NODE, ATTEMPT, CheckWork(), careful=False))
-    assert heard == [event]
+    assert received == [event]
 
 
 def test_a_master_that_cannot_write_forgets_a_released_job() -> None:

@@ -14,46 +14,46 @@ def line(place: int, text: str = "", number: int = 0, task: int = 3) -> WrittenL
     return WrittenLine("map", task, 0, number, place, 1.0, text or f"line {place}", True)
 
 
-def told(of: TaskOutputs, job_id: str) -> tuple[list[int], int]:
+def read_all(printed: TaskOutputs, job_id: str) -> tuple[list[int], int]:
     """The places of all lines, and how many were cut."""
     places, cut, message, more = [], 0, GetOutput(job_id), True
     while more:
-        answer = of.told(message)
+        answer = printed.told(message)
         places += [line.place for line in answer.lines]
         cut += answer.cut
         message, more = GetOutput(job_id, answer.upto), answer.more
     return places, cut
 
 
-def test_the_first_lines_and_the_latest_are_kept_and_what_was_cut_is_told() -> None:
-    of = TaskOutputs()
+def test_the_first_lines_and_the_latest_are_kept_and_the_cut_ones_are_counted() -> None:
+    printed = TaskOutputs()
     for first in range(0, 20_000, 100):
-        of.add("job", [line(place) for place in range(first, first + 100)])
-    places, cut = told(of, "job")
+        printed.add("job", [line(place) for place in range(first, first + 100)])
+    places, cut = read_all(printed, "job")
     assert cut == 20_000 - len(places) > 10_000
     assert places[:1000] == [*range(1000)]
     assert places[-1000:] == [*range(19_000, 20_000)]
-    assert told(of, "another") == ([], 0)
-    upto = of.told(GetOutput("job", 20_000)).upto
-    of.add("job", [line(20_000)])
-    assert [new.place for new in of.told(GetOutput("job", upto)).lines] == [20_000]
+    assert read_all(printed, "another") == ([], 0)
+    upto = printed.told(GetOutput("job", 20_000)).upto
+    printed.add("job", [line(20_000)])
+    assert [new.place for new in printed.told(GetOutput("job", upto)).lines] == [20_000]
 
 
 def test_the_jobs_that_were_quiet_for_longest_are_forgotten(monkeypatch) -> None:
     monkeypatch.setattr(output, "JOBS_BYTES_MAX", 10_000)
-    of = TaskOutputs()
+    printed = TaskOutputs()
     for number in range(100):
-        of.add(f"job {number}", [line(0, "x" * 1000)])
-        of.add("job 0", [line(number)])
-    assert told(of, "job 0")[0]
-    assert not told(of, "job 50")[0]
-    assert told(of, "job 99")[0]
+        printed.add(f"job {number}", [line(0, "x" * 1000)])
+        printed.add("job 0", [line(number)])
+    assert read_all(printed, "job 0")[0]
+    assert not read_all(printed, "job 50")[0]
+    assert read_all(printed, "job 99")[0]
 
 
-def test_a_long_line_is_cut_and_says_so() -> None:
-    of = TaskOutputs()
-    of.add("job", [line(0, "x" * 5000)])
-    [kept] = of.told(GetOutput("job")).lines
+def test_a_long_line_is_cut_and_marked() -> None:
+    printed = TaskOutputs()
+    printed.add("job", [line(0, "x" * 5000)])
+    [kept] = printed.told(GetOutput("job")).lines
     assert kept.text.endswith("x… (1,000 more characters)")
 
 
@@ -73,7 +73,7 @@ def test_unlabelled_lines_with_other_numbers_are_no_repetitions() -> None:
     assert unrepeated.of("job", [line(20_000, "total 2", 1)])
 
 
-def test_lines_are_labelled_and_who_stops_reading_is_left_in_peace() -> None:
+def test_lines_are_labelled_and_a_reader_that_stops_gets_no_more() -> None:
     to = io.StringIO()
     live = LivePrints(to)
     live.show("job", [line(0, "hello"), line(1, "there")])
