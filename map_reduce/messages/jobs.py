@@ -338,7 +338,7 @@ class JobTasks(Response, frozen=True):
 
 
 # ----------------------------------------------------------------------
-# Ended jobs (``jobs/history.py``).
+# Ended jobs (``jobs/history/store.py``).
 
 
 PAST_JOBS_MAX = 500

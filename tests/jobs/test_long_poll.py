@@ -41,7 +41,7 @@ class Board:
         return hold
 
     def is_empty(self) -> bool:
-        return not self.holds._polls and not self.changes._waiting
+        return not self.holds._open and not self.changes._waiting
 
 
 @pytest.mark.parametrize("body", [GetJob("a"), GetCheck("a"), Ping()], ids=repr)
@@ -130,7 +130,7 @@ def test_a_fault_in_looking_leaves_nothing() -> None:
     holds = Holds(board.changes, faulty, bool, holds_max=1)
     with pytest.raises(ValueError, match="a defect"):
         holds.to_hold(Request("", None, GetJob("a", hold_s=1.0)))
-    assert not holds._polls
+    assert not holds._open
     assert board.is_empty()
 
 

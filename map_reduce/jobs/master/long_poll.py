@@ -60,7 +60,7 @@ class Holds:
         self._has_verdict = has_verdict
         self._holds_max = holds_max
         self._lock = threading.Lock()
-        self._polls: set[RequestHold] = set()
+        self._open: set[RequestHold] = set()
         self._closed = False
 
     def to_hold(self, request: Request) -> RequestHold | None:
@@ -76,10 +76,10 @@ class Holds:
         if hold_s <= 0:
             return None
         with self._lock:
-            if self._closed or len(self._polls) >= self._holds_max:
+            if self._closed or len(self._open) >= self._holds_max:
                 return None
             poll = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
-            self._polls.add(poll)
+            self._open.add(poll)
         news = True
         try:
             news = has_news()
@@ -92,13 +92,13 @@ class Holds:
         """Answer all held requests, and hold no more."""
         with self._lock:
             self._closed = True
-            holds = list(self._polls)
+            holds = list(self._open)
         for hold in holds:
             hold.note()
 
     def _remove(self, hold: RequestHold) -> None:
         with self._lock:
-            self._polls.discard(hold)
+            self._open.discard(hold)
 
 
 class RequestHold:

@@ -1,7 +1,7 @@
 """Keeps the nodes that a job can use, sorted by whether they have room.
 
-Each node is in at most one of these groups. :meth:`Nodes.place` moves it when its state changes, so
-finding room never requires a look at all nodes:
+Each node is in at most one of these groups. :meth:`Nodes.place` moves it when its state
+changes, so finding room never requires a look at all nodes:
 
     free      fewer attempts in flight than slots
     spare     no free slot, but room in the queue

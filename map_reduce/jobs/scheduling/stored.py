@@ -128,8 +128,8 @@ class Trouble(msgspec.Struct, frozen=True, array_like=True):
 class Shard(msgspec.Struct, frozen=True, array_like=True):
     """The wins of neighbouring tasks; tasks without a win are missing.
 
-    ``troubles`` are the tasks' failure histories, as many as fit into ``TROUBLES_BYTES_MAX``.
-    They save the next master from finding out again.
+    ``troubles`` are the tasks' failure histories, as many as fit into
+    ``TROUBLES_BYTES_MAX``. They save the next master from finding out again.
     """
 
     maps: tuple[MapWin, ...] = ()
