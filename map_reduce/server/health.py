@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 
 from map_reduce.blocks.repair import Repair
 from map_reduce.blocks.store import DiskRoom
+from map_reduce.jobs.executor.work_totals import WorkSoFar
 from map_reduce.messages import HealthProblem
 from map_reduce.messages.identifiers import Address
 from map_reduce.records.service import OwnReplica

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history import History, past_of_record
+from map_reduce.jobs.history.entries import past_of_record
+from map_reduce.jobs.history.store import History
 from map_reduce.records.service import OwnReplica
 from map_reduce.util.lazy import Log
 

@@ -40,13 +40,24 @@ from map_reduce.blocks.store import (
 from map_reduce.errors import (
     ClusterError,
 )
-from map_reduce.jobs.executor.executor import Attempts
-from map_reduce.jobs.executor.fetch import Fetcher, Links, answers_about_map_outputs
-from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
-from map_reduce.jobs.history import Hearsay
-from map_reduce.jobs.master.context import Changes, Directory, Leases, Surroundings, inquire
+from map_reduce.jobs.executor.executor import Attempts, ExecutorObservers, ExecutorSettings
+from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.reporter import MasterContact
+from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs
+from map_reduce.jobs.executor.work_totals import WorkDone
+from map_reduce.jobs.history.entries import past_of_record
+from map_reduce.jobs.history.gossip import Hearsay
+from map_reduce.jobs.history.store import History
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.directory import Directory
+from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.lookup import inquire
 from map_reduce.jobs.master.registry import Masters
-from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.steps import (
     Steps,
 )
@@ -261,21 +272,27 @@ class Node:
                 self._clock.now_s,
                 shuffles=self._elsewhere is None,
             ),
-            reports=Post(self.peers, ReportAttempts, "map-reduce-reports"),
-            store=self._store,
-            choose=self.blocks.choose,
             pool=self._pool,
             clock=self._clock,
-            attempts_max=ATTEMPTS_PER_SLOT_MAX * config.slots,
-            give_up_s=JOB_UNKNOWN_S,
-            inquire=partial(inquire, cluster.replicas),
-            is_over=lambda job_id: self.repair.deletions.is_over(job_id),
-            checked=self.changes.note,
-            outputs=self.outputs,
-            done=self._done,
-            alone=self._alone,
-            digests=not alone,
-            no_room=(lambda: "") if self._alone else room.refusal,
+            outputs=OutputStore(
+                self._store,
+                self.blocks.choose,
+                digests=not alone,
+                no_room=(lambda: "") if self._alone else room.refusal,
+            ),
+            masters=MasterContact(
+                post=Post(self.peers, ReportAttempts, "map-reduce-reports"),
+                find_master=partial(inquire, cluster.replicas),
+                is_over=lambda job_id: self.repair.deletions.is_over(job_id),
+            ),
+            settings=ExecutorSettings(
+                attempts_max=ATTEMPTS_PER_SLOT_MAX * config.slots,
+                give_up_s=JOB_UNKNOWN_S,
+                alone=self._alone,
+            ),
+            observers=ExecutorObservers(
+                printed=self.outputs, totals=self._done, on_verdict=self.changes.note
+            ),
         )
         self._closers.callback(self._attempts.close)
         self._closers.callback(self.blocks.close)

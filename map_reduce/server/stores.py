@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from map_reduce.blocks.store import BlockStore, DiskBlockStore, TieredBlockStore, delete_leftovers
-from map_reduce.jobs.history import History
+from map_reduce.jobs.history.store import History
 from map_reduce.records.service import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import command_here

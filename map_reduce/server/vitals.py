@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from map_reduce.jobs.executor.output import WorkSoFar
+from map_reduce.jobs.executor.work_totals import WorkSoFar
 
 
 class Vitals(NamedTuple):

@@ -21,7 +21,7 @@ from scheduling_fakes import (
     scheduler_of,
 )
 
-from map_reduce.jobs.scheduling.tasks import AttemptRefused, AttemptTaken, Cancel
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Cancel
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -61,15 +61,13 @@ class AnyStory(RuleBasedStateMachine):
         self.cluster = FakeCluster(scheduler_of(spec))
         self.cluster.mixed = sums
         self.lives = 1
-        self.told = []
+        self.events = []
         self.cluster.join(*(member(port) for port in sorted(ports)), slots=slots)
         if splits > 1 and (ports & readers or not files):
             self.cluster.settle(begin_in)
 
     def one(self, things, number):
         return list(things)[number % len(things)]
-
-    # ---------------------------------------------------------------- masters
 
     @rule(number=pick, deaf=st.booleans())
     def the_master_dies(self, number, deaf):
@@ -90,28 +88,24 @@ class AnyStory(RuleBasedStateMachine):
     def send(self, event):
         self.cluster.events.append(event)
 
-    # ---------------------------------------------------------------- events on their way
-
     @precondition(lambda self: self.cluster.events)
     @rule(number=pick, repeat=st.booleans())
     def an_event_arrives(self, number, repeat):
         arriving = self.one(self.cluster.events, number)
         if not repeat:
             self.cluster.events.remove(arriving)
-        self.told.append(arriving)
+        self.events.append(arriving)
         self.cluster.feed(arriving)
 
-    @precondition(lambda self: self.told)
+    @precondition(lambda self: self.events)
     @rule(number=pick)
     def an_old_event_arrives_again(self, number):
-        self.cluster.feed(self.one(self.told, number))
+        self.cluster.feed(self.one(self.events, number))
 
     @precondition(lambda self: self.cluster.events)
     @rule(number=pick)
     def an_event_is_lost(self, number):
         self.cluster.events.remove(self.one(self.cluster.events, number))
-
-    # ---------------------------------------------------------------- starts
 
     @precondition(lambda self: self.cluster.starts)
     @rule(number=pick, quickly=st.booleans())
@@ -128,8 +122,6 @@ class AnyStory(RuleBasedStateMachine):
         else:
             self.cluster.starts.remove(start)
         self.send(AttemptRefused(start.attempt, start.node, busy, "for a test"))
-
-    # ---------------------------------------------------------------- attempts
 
     @precondition(lambda self: self.cluster.running())
     @rule(number=pick)
@@ -224,8 +216,6 @@ class AnyStory(RuleBasedStateMachine):
             GivenBack(attempt, attempt.epoch, stranger, Rest(first + 1, first + 1, 0, 1.0, 0.0))
         )
 
-    # ---------------------------------------------------------------- nodes and time
-
     @precondition(lambda self: self.cluster.nodes)
     @rule(number=pick, noticed=st.booleans())
     def a_node_crashes(self, number, noticed):
@@ -249,7 +239,7 @@ class AnyStory(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.nodes)
     @rule(number=pick)
-    def a_sign_of_life(self, number):
+    def a_heartbeat(self, number):
         self.send(self.cluster.sign_of(self.one(self.cluster.nodes, number)))
 
     @rule(seconds=st.floats(0, 6), signs=st.booleans())
@@ -260,8 +250,6 @@ class AnyStory(RuleBasedStateMachine):
     def the_user_cancels(self, really):
         if really == 30:
             self.cluster.feed(Cancel("enough"))
-
-    # ---------------------------------------------------------------- the end
 
     def teardown(self):
         if not hasattr(self, "cluster"):
@@ -274,7 +262,7 @@ class AnyStory(RuleBasedStateMachine):
         event(f"{self.cluster.backups} backups")
         if self.cluster.ending.failure is None and self.cluster.scheduler.spec.splits:
             self.cluster.check_result()
-        for old in self.told:
+        for old in self.events:
             self.cluster.feed(old)  # nothing is done any more: the watch would object
 
 

@@ -19,14 +19,13 @@ from scheduling_fakes import (
 )
 
 from map_reduce import errors
-from map_reduce.jobs.scheduling.tasks import (
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
     Cancel,
     NodesKnown,
     NodeSlots,
-    Start,
-    Stop,
     Tick,
 )
 from map_reduce.messages import (
@@ -67,9 +66,6 @@ def failure_of(cluster):
 
 def starts_on(cluster, at):
     return [start for start in cluster.all_starts if start.node == at]
-
-
-# ------------------------------------------------------------------ a job's way
 
 
 def test_a_job_without_input_is_done_at_once():
@@ -150,9 +146,6 @@ def test_parts_are_in_order_whichever_reduce_task_ends_first():
         cluster.feed(cluster.end(at, attempt, ReduceOutput(part, Counts())))
         cluster.take_all()
     assert [part.records for part in cluster.ending.parts] == list(range(16))
-
-
-# ------------------------------------------------------------------ who gets what
 
 
 def test_few_tasks_are_spread_over_the_nodes():
@@ -277,9 +270,6 @@ def test_reduce_tasks_of_very_many_sources_are_given_out_one_after_another():
     cluster.check_result()
 
 
-# ------------------------------------------------------------------ what counts
-
-
 def test_a_repeated_report_changes_nothing():
     cluster = of_items(3)
     cluster.join(A)
@@ -329,8 +319,8 @@ def test_a_report_from_another_node_than_was_asked_is_ignored():
     cluster.join(A, B, slots=1)
     cluster.take_all()
     (on_a,) = (attempt for at, attempt in cluster.running() if at == A)
-    made = MapOutput("x", sizes_of(0, cluster.scheduler.ledger.partitions), Counts())
-    assert cluster.feed(AttemptEnded(on_a, on_a.epoch, B, made)) == ()
+    output = MapOutput("x", sizes_of(0, cluster.scheduler.ledger.partitions), Counts())
+    assert cluster.feed(AttemptEnded(on_a, on_a.epoch, B, output)) == ()
     assert cluster.scheduler.ledger.maps_missing == 2
 
 
@@ -358,9 +348,6 @@ def test_an_abandoned_attempt_is_stopped_but_never_a_finished_one():
     assert cluster.feed(AttemptTaken(other.attempt, other.node)) == ()
 
 
-# ------------------------------------------------------------------ failures
-
-
 def test_an_error_of_user_code_fails_the_job_and_stops_the_rest():
     cluster = of_items(4)
     cluster.join(A, B)
@@ -373,7 +360,7 @@ def test_an_error_of_user_code_fails_the_job_and_stops_the_rest():
     assert cluster.scheduler.progress(cluster.now_s).phase == "failed"
 
 
-def test_a_task_that_dies_is_tried_elsewhere_with_care():
+def test_a_task_that_dies_is_tried_elsewhere_with_tracing():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -396,7 +383,7 @@ def test_a_task_that_dies_on_the_only_node_is_tried_there_again():
     assert cluster.starts[0].attempt.task == 0
 
 
-def test_a_task_that_dies_every_time_fails_the_job_and_says_where_it_was_tried():
+def test_a_task_that_dies_every_time_fails_the_job_and_the_error_lists_its_nodes():
     cluster = of_items(2, attempts_max=3)
     cluster.join(A, B, C, slots=1)
     cluster.take_all()
@@ -452,9 +439,6 @@ def test_after_the_end_nothing_is_done_but_stop_what_still_runs():
     assert cluster.feed(AttemptsRunning("job", start.node, running)) == (stop,)
 
 
-# ------------------------------------------------------------------ lost nodes and outputs
-
-
 def test_attempts_of_a_lost_node_are_given_to_others_and_do_not_count_as_failures():
     cluster = of_items(4, attempts_max=1)
     cluster.join(A, B)
@@ -483,8 +467,8 @@ def test_map_outputs_of_a_lost_node_are_made_again_in_the_reduce_phase():
     cluster.join(A, B)
     cluster.settle("reduce")
     before = cluster.scheduler.progress(cluster.now_s)
-    held = [index for index, task in enumerate(cluster.scheduler.ledger.maps) if task.winner]
-    on_b = [t for t in held if cluster.scheduler.ledger.maps[t].output.node == B]
+    on_node = [index for index, task in enumerate(cluster.scheduler.ledger.maps) if task.winner]
+    on_b = [t for t in on_node if cluster.scheduler.ledger.maps[t].output.node == B]
     count = len(cluster.all_starts)
     cluster.crash(B)
     again = [start.attempt for start in cluster.all_starts[count:]]
@@ -601,7 +585,7 @@ def test_a_reduce_task_that_cannot_fetch_twice_in_one_place_goes_elsewhere():
     cluster.check_result()
 
 
-def test_a_task_lost_too_often_ends_the_job_and_says_why():
+def test_a_task_lost_too_often_ends_the_job_with_the_reason():
     cluster = of_items(2, losses_max=4)
     for incarnation in range(1, 20):
         if cluster.ending is None:
@@ -620,9 +604,6 @@ def test_a_restarted_node_is_another_one():
     del cluster.nodes[A]
     cluster.join(member(1, incarnation=2), slots=1)
     assert cluster.starts[0].node == member(1, incarnation=2)
-
-
-# ------------------------------------------------------------------ slow keys
 
 
 def slow_keys_of(cluster):
@@ -721,9 +702,6 @@ def test_slow_keys_change_nothing_without_a_free_slot_or_if_nothing_may_start_tw
         cluster.check_result()
 
 
-# ------------------------------------------------------------------ every wait has an end
-
-
 def test_attempts_of_a_silent_node_are_given_up():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
@@ -752,7 +730,7 @@ def test_a_node_that_had_nothing_to_do_was_not_silent():
     assert not cluster.stops
 
 
-def test_a_pause_of_the_scheduler_itself_condemns_nobody():
+def test_a_pause_of_the_scheduler_itself_gives_up_no_node():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -784,7 +762,7 @@ def test_without_any_slot_the_job_fails_after_a_while(nodes):
     assert failure_of(cluster).kind == "NoNodeError"
 
 
-def test_without_any_node_the_input_is_not_blamed():
+def test_without_any_node_the_input_is_not_named_as_the_cause():
     cluster = cluster_of(lines(0), lines(1), readers=(A.address,))
     cluster.join(A)
     cluster.crash(A)
@@ -899,9 +877,6 @@ def test_lost_readers_do_no_harm_once_the_input_is_read():
     assert cluster.ending.failure is None
 
 
-# ------------------------------------------------------------------ progress
-
-
 def test_progress_counts_what_runs_and_never_goes_back():
     cluster = of_items(2, input_bytes=200)
     cluster.join(A, B, slots=1)
@@ -944,9 +919,6 @@ def test_bytes_done_end_at_the_total_whatever_the_nodes_counted(total):
     assert cluster.scheduler.progress(cluster.now_s).input_bytes_done == total
 
 
-# ------------------------------------------------------------------ counters
-
-
 def test_counters_are_those_of_the_attempts_that_count():
     cluster = of_items(3)
     cluster.join(A, B, slots=2)
@@ -970,8 +942,8 @@ def test_too_many_counters_fail_the_job():
     partitions = cluster.scheduler.ledger.partitions
     for task in (0, 1):
         names = tuple((f"{task}.{number:03}", 1) for number in range(60))
-        made = MapOutput(f"{task}", sizes_of(task, partitions), Counts(), Tally(names))
-        cluster.end_one("map", task, made)
+        output = MapOutput(f"{task}", sizes_of(task, partitions), Counts(), Tally(names))
+        cluster.end_one("map", task, output)
     failure = failure_of(cluster)
     assert failure.kind == "CounterError"
     assert "more than 100 counters" in failure.message

@@ -1,4 +1,4 @@
-"""What a watcher does about jobs, with a driver that carries out one thing after another."""
+"""The watcher of a node, with a driver that runs its steps one after another."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ import msgspec
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening
-from map_reduce.jobs.master import registry, watcher
-from map_reduce.jobs.master.context import Changes, Leases, Surroundings
+from map_reduce.jobs.master import watcher
+from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.leases import Leases
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
+from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.jobs.steps import AskNode, FetchBlock
 from map_reduce.messages import (
     BlockRef,
@@ -158,12 +160,12 @@ class World:
 def world(monkeypatch):
     """Every change of what is known of a job is made with the watcher's lock held."""
 
-    class Guarded(watcher._Watched):
+    class Guarded(watcher._WatchedJob):
         def __setattr__(self, name, value):
             assert world.watcher._lock.locked(), f"{name} is changed without the lock"
             super().__setattr__(name, value)
 
-    monkeypatch.setattr(watcher, "_Watched", Guarded)
+    monkeypatch.setattr(watcher, "_WatchedJob", Guarded)
     world = World()
     return world
 
@@ -181,7 +183,7 @@ def test_a_master_whose_process_has_ended_is_followed_at_once(world):
 
 
 def test_a_job_that_cannot_be_watched_is_logged_once_each_time(world, caplog):
-    caplog.set_level("INFO", registry.__name__)
+    caplog.set_level("INFO", watcher.__name__)
     for times in (1, 2):
         world.readable, world.epoch = False, None
         world.rounds(2 * LEASE_S)
@@ -198,7 +200,7 @@ def test_a_job_can_be_cancelled_as_soon_as_its_specification_is_here(world):
     assert world.watcher.cancel(JOB, "not wanted")
 
 
-def test_the_end_of_a_job_whose_master_told_nobody_is_in_the_history(world):
+def test_the_end_of_a_job_whose_master_announced_nothing_is_in_the_history(world):
     ended = JobState(None, JobEnd(Progress("done"), ended_at_s=time.time()))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
@@ -219,7 +221,7 @@ def test_a_job_is_deleted_everywhere_when_its_time_is_over(world):
     ended = JobState(None, JobEnd(Progress("done")))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
-    assert world.watcher.over_here(JOB)
+    assert world.watcher.has_ended(JOB)
     assert world.watcher.status(GetJob(JOB)).progress.phase == "done"
     world.now += TTL_S - 10
     world.rounds(5)

@@ -1,4 +1,15 @@
-"""Writes the records of a job on behalf of its master."""
+"""Writes the records of a job on behalf of its master.
+
+The journal writes the lease, the ledger and the end. Its writes carry the master's epoch. After
+another master has taken over, the records refuse them, and the old master gets :class:`Fenced`. A
+call that raises Unreachable or Undecided can be repeated as it is: each write replaces the whole
+payload of a record, so writing it twice does no harm.
+
+A record that was never written stays with the members that it was created for, and is lost with a
+majority of them: members only look after records that exist. So if a job's tasks take longer than a
+moment, all its shards are written once at its start, a few at a time, long before they contain
+anything. From then on they move away from lost nodes.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +21,8 @@ from typing import Concatenate, ParamSpec, TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError
+from map_reduce.jobs.scheduling.effects import Commit
+from map_reduce.jobs.scheduling.events import Written
 from map_reduce.jobs.scheduling.stored import (
     PARTS_BYTES_MAX,
     FinalWin,
@@ -22,15 +35,8 @@ from map_reduce.jobs.scheduling.stored import (
     labels,
     part_bytes,
 )
-from map_reduce.jobs.scheduling.tasks import (
-    Commit,
-    Written,
-)
 from map_reduce.jobs.steps import Steps, StoreBlock, TakeTurn
-from map_reduce.messages import (
-    BlockRef,
-    names,
-)
+from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
 from map_reduce.records.paxos import Birth, Settled
@@ -50,13 +56,13 @@ WITHIN_S = 2.0
 RESIGN_WITHIN_S = 0.5
 """A master that leaves is in a hurry, and perhaps all other nodes leave too."""
 
-BEARING_AFTER_S = 0.5
+CREATE_SHARDS_AFTER_S = 0.5
 """If a job ends this soon after its first task has started, its empty shards are never written."""
 
-BEARING_AGAIN_S = 5.0
+CREATE_SHARDS_RETRY_S = 5.0
 """The pause after a shard could not be written."""
 
-BORN_AT_A_TIME_MAX = 16
+SHARDS_CREATED_AT_ONCE_MAX = 16
 """Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
 
 
@@ -68,10 +74,10 @@ class Fenced(ClusterError):
         self.lease = lease
 
 
-def in_turn(
+def with_journal_lock(
     method: Callable[Concatenate[Journal, P], Steps[T]],
 ) -> Callable[Concatenate[Journal, P], Steps[T]]:
-    """Let one thread at a time run steps of a journal."""
+    """Decorate steps of a journal, so that one thread at a time runs them."""
 
     def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
         yield TakeTurn(journal.lock)
@@ -84,7 +90,7 @@ def in_turn(
 
 
 class Journal:
-    """The records of one job; see the module's docstring. Threads take turns.
+    """Reads and writes the records of one job, for one thread at a time.
 
     Args:
         lease_s: the length of a lease that is written now.
@@ -108,14 +114,14 @@ class Journal:
         self._lease_now_s = lease_s
         self.lock = threading.Lock()
         self.expects_work = False
-        self._bear_at_s = 0.0
-        self._unborn: list[str] = []  # labels of shards that may not be written yet
+        self._create_at_s = 0.0
+        self._uncreated: list[str] = []  # labels of shards that may not be written yet
 
     @property
     def job_id(self) -> str:
         return self._birth.name
 
-    @in_turn
+    @with_journal_lock
     def claim(self, seen_epoch: int) -> Steps[JobState]:
         """Become the master after the one of ``seen_epoch``. Returns the state in the job's record.
 
@@ -131,37 +137,36 @@ class Journal:
         self.state = JobState.decode(lease.payload)
         return self.state
 
-    def expect(self, splits: int, partitions: int) -> None:
-        """Note that the job's tasks start. All shards that it can need will be written soon; see
-        the module's docstring."""
+    def expect_tasks(self, splits: int, partitions: int) -> None:
+        """Note that the job's tasks start. All shards that it can need will be created soon."""
         self.expects_work = True
-        self._bear_at_s = self._clock.now_s() + BEARING_AFTER_S
-        self._unborn = list(reversed([*labels(splits, partitions, partitions)]))
+        self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S
+        self._uncreated = list(reversed([*labels(splits, partitions, partitions)]))
 
-    @in_turn
+    @with_journal_lock
     def read_ledger(self, splits: int, partitions: int) -> Steps[Written]:
-        """What earlier masters have committed. They can't add to it. Raises as :meth:`claim`."""
+        """Seal the shards, and return what earlier masters committed. Raises as :meth:`claim`."""
         cuts = self.state.cuts
         maps: list[MapWin] = []
         finals: list[FinalWin] = []
-        troubles: list[Trouble] = []
+        histories: list[Trouble] = []
         for label in labels(splits, len(cuts or ()), partitions):
             lease = yield from self._change(label, sealed(self.epoch, self._me))
             self._check(lease)
             shard = Shard.decode(lease.payload)
             maps += shard.maps
             finals += shard.finals
-            troubles += shard.troubles
-        return Written(cuts, tuple(maps), tuple(finals), tuple(troubles))
+            histories += shard.troubles
+        return Written(cuts, tuple(maps), tuple(finals), tuple(histories))
 
-    @in_turn
+    @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:
         """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
         for label, shard in batch.shards:
             change = owned(self.epoch, self._me, shard.encode())
             self._check((yield from self._change(label, change)))
         if batch.ending is None:
-            yield from self._bear()
+            yield from self._create_shards()
         if batch.cuts is None and batch.ending is None:
             return
         state = self.state
@@ -169,48 +174,48 @@ class Journal:
             state = msgspec.structs.replace(state, cuts=batch.cuts)
         if batch.ending is not None:
             ending = msgspec.structs.replace(batch.ending, ended_at_s=time.time())
-            state = JobState(None, (yield from self._listed(ending)))
+            state = JobState(None, (yield from self._store_parts(ending)))
         yield from self._write_state(state)
 
-    @in_turn
+    @with_journal_lock
     def renew(self) -> Steps[JobState]:
         """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
         yield from self._write_state(self.state)
-        yield from self._bear()
+        yield from self._create_shards()
         return self.state
 
-    @in_turn
+    @with_journal_lock
     def resign(self) -> Steps[None]:
         """Let another node take over at once."""
         yield from self._change("", resigned(self.epoch, self._me), RESIGN_WITHIN_S)
 
-    def silent(self) -> Steps[tuple[Address, ...]]:
-        """The members of the job's record that don't answer now."""
-        found: tuple[Address, ...] = yield FindSilent(self._birth.record())
-        return found
+    def find_silent_members(self) -> Steps[tuple[Address, ...]]:
+        """Return the members of the job's record that do not answer now."""
+        addresses: tuple[Address, ...] = yield FindSilent(self._birth.record())
+        return addresses
 
-    def _bear(self) -> Steps[None]:
+    def _create_shards(self) -> Steps[None]:
         """Write some of the shards that were never written, if that is due.
 
         If one cannot be written, the job goes on: it may never be needed.
         """
-        if self._clock.now_s() < self._bear_at_s:
+        if self._clock.now_s() < self._create_at_s:
             return
-        for label in self._unborn[: -BORN_AT_A_TIME_MAX - 1 : -1]:
+        for label in self._uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
                 lease = yield from self._change(label, sealed(self.epoch, self._me))
             except ClusterError as error:
                 log.info(
                     "job %s: its record %s could not be written yet: %s", self.job_id, label, error
                 )
-                self._bear_at_s = self._clock.now_s() + BEARING_AGAIN_S
+                self._create_at_s = self._clock.now_s() + CREATE_SHARDS_RETRY_S
                 return
             self._check(lease)
-            self._unborn.pop()
+            self._uncreated.pop()
 
     def _write_state(self, state: JobState) -> Steps[None]:
-        def payload(found: bytes) -> bytes:
-            cancel = JobState.decode(found).cancel
+        def payload(stored: bytes) -> bytes:
+            cancel = JobState.decode(stored).cancel
             return msgspec.structs.replace(state, cancel=cancel).encode()
 
         lease_s = self._lease_now_s()
@@ -219,8 +224,8 @@ class Journal:
         self.lease_s = lease_s
         self.state = JobState.decode(lease.payload)
 
-    def _listed(self, ending: JobEnd) -> Steps[JobEnd]:
-        """The ending, with its parts in a block if there are many."""
+    def _store_parts(self, ending: JobEnd) -> Steps[JobEnd]:
+        """Return the ending, with its parts moved to a block if there are many."""
         if sum(map(part_bytes, ending.parts)) <= PARTS_BYTES_MAX:
             return ending
         name = names.result_parts(self.job_id, self.epoch)

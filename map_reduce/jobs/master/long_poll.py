@@ -3,7 +3,7 @@
 A client that waits for a job's end, its start, or the verdict on its functions sends one *long
 request*, which is answered when there is news. Handlers never wait. Instead, the transport waits,
 in the thread that serves this client's connection alone. So a held request costs a thread, a
-descriptor, and a sign of life each second. Therefore:
+descriptor, and a heartbeat each second. Therefore:
 
 - At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
   further request is answered at once, and the client asks again after a pause.
@@ -22,12 +22,12 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from map_reduce.jobs.master.context import Changes
+from map_reduce.jobs.master.changes import Changes
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Request
 
 HOLDS_MAX = 1000
 
-DESCRIPTORS_EACH = 4
+DESCRIPTORS_PER_POLL = 4
 """The process can hold one request for this many files that it can open."""
 
 
@@ -36,7 +36,7 @@ def holds_max() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return HOLDS_MAX
-    return min(HOLDS_MAX, descriptors // DESCRIPTORS_EACH)
+    return min(HOLDS_MAX, descriptors // DESCRIPTORS_PER_POLL)
 
 
 class Holds:
@@ -78,25 +78,25 @@ class Holds:
         with self._lock:
             if self._closed or len(self._open) >= self._holds_max:
                 return None
-            held = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._let_go)
-            self._open.add(held)
+            poll = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
+            self._open.add(poll)
         news = True
         try:
             news = has_news()
         finally:
             if news:
-                held.end()
-        return None if news else held
+                poll.end()
+        return None if news else poll
 
     def close(self) -> None:
         """Answer all held requests, and hold no more."""
         with self._lock:
             self._closed = True
             holds = list(self._open)
-        for one in holds:
-            one.note()
+        for hold in holds:
+            hold.note()
 
-    def _let_go(self, hold: RequestHold) -> None:
+    def _remove(self, hold: RequestHold) -> None:
         with self._lock:
             self._open.discard(hold)
 

@@ -1,37 +1,7 @@
-"""Runs the masters of this node's jobs, watches other masters, and takes over from silent ones.
+"""Keeps the masters of the jobs that this node runs.
 
 An ended job is kept with its result until the client releases it or ``result_ttl_s`` have passed.
-
-The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
-once in a round for all its jobs. Records are read in other threads, since that can take long
-(``jobs/steps.py``). Handlers answer from the watcher's memory. If a job has ended and its
-master is gone, its record is read when a client asks.
-
-When the time to live of an ended job is over, the first watcher whose turn it is deletes the job
-everywhere. Its master cannot do this if it has died.
-
-**When a node takes over** (:class:`JobWatch`)::
-
-    the master answers ─▶ do nothing
-    it is silent, or says that it is not the master
-        └─▶ read the job's record
-              it has changed since it was last read ─▶ a master is at work: start again
-              it has not, for as long as the lease  ─▶ take over
-
-- The master renews its lease by writing the record, so a watcher that cannot reach the master still
-  sees in the record that it is at work. So two nodes that can't reach each other don't keep taking
-  a job from one another.
-- A master answers only while it can write to the record. If it has lost the record's members, it
-  must not stop watchers that can still reach them.
-- The length of a lease affects only speed, not correctness. A watcher counts the seconds by its own
-  clock, from its own first look; the compare-and-set of the epoch decides which node takes over.
-- Watchers are *staggered* by their rank among the nodes that could take over, as this watcher sees
-  them. So usually one tries and the others see its success. If two try at once, one of them only
-  wastes a write.
-- A watcher does not wait for a master that has resigned, that was restarted and does not know the
-  job, or whose address refuses connections.
-- The record contains the length of the lease: a master of many jobs renews each lease less often. A
-  watcher that runs late itself waits longer, since it may be the slow one.
+Requests about a job whose master is not here go to the watcher (``watcher.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +12,7 @@ from collections.abc import Iterable
 from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.master import JobMaster
 from map_reduce.jobs.master.watcher import Specifications, Watcher
-from map_reduce.jobs.scheduling.tasks import Cancel, NodesKnown, NodeSlots
+from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
 from map_reduce.jobs.steps import Crew, Steps
 from map_reduce.messages import (
     OVER,
@@ -83,8 +53,10 @@ class Masters:
         result_ttl_s: how long an ended job is kept for its client.
     """
 
-    def __init__(self, around: Surroundings, store: Specifications, *, result_ttl_s: float) -> None:
-        self._around = around
+    def __init__(
+        self, context: Surroundings, store: Specifications, *, result_ttl_s: float
+    ) -> None:
+        self._around = context
         self._result_ttl_s = result_ttl_s
         self._lock = threading.Lock()
         self._jobs: dict[str, JobMaster] = {}
@@ -92,19 +64,17 @@ class Masters:
         self._closed = False
         self._is_ticking = False
         self.watcher = Watcher(
-            around,
+            context,
             store,
             result_ttl_s=result_ttl_s,
             is_mine=lambda job_id: self._job(job_id) is not None,
             take_over=self._begin,
         )
 
-    # ------------------------------------------------------------------ requests
-
     def submit(self, job_id: str, spec: BlockRef) -> Message:
         if self._closed:
             return No("this node is leaving")
-        if not self.watcher.over_here(job_id):
+        if not self.watcher.has_ended(job_id):
             self._begin(job_id, spec, 0)
         return Done()
 
@@ -112,11 +82,11 @@ class Masters:
         with self._lock:
             if job_id in self._jobs or self._closed:
                 return
-            job = JobMaster(self._around, job_id, spec, seen_epoch, self._left)
+            job = JobMaster(self._around, job_id, spec, seen_epoch, self._on_master_left)
             self._jobs[job_id] = job
         job.begin()
 
-    def _left(self, job: JobMaster, lease: Lease | None) -> None:
+    def _on_master_left(self, job: JobMaster, lease: Lease | None) -> None:
         with self._lock:
             if self._jobs.get(job.job_id) is job:
                 del self._jobs[job.job_id]
@@ -127,7 +97,7 @@ class Masters:
         self._around.changes.note(job.job_id)
 
     def of(self, job_id: str) -> JobMaster | Watcher:
-        """Who answers requests about a job: its master here, or the watcher."""
+        """Return the handler of requests about a job: its master here, or the watcher."""
         return self._job(job_id) or self.watcher
 
     def has_news(self, message: GetJob) -> bool:
@@ -171,23 +141,24 @@ class Masters:
         past = b""
         if job is not None:
             self._drop(job)
-            if (message := job.take_last_word()) is not None:
+            if (message := job.take_end_notice()) is not None:
                 past = message.past
-        self._around.tell_nodes(EndJob(job_id, blocks=True, past=past))
+        self._around.broadcast(EndJob(job_id, blocks=True, past=past))
 
     def _drop(self, job: JobMaster) -> None:
         job.drop()
         self._around.changes.note(job.job_id)
 
     def watched(self, message: WatchJobs) -> Message:
+        """Answer a watcher with this node's epoch for each of its jobs."""
         return JobsWatched(tuple(map(self.epoch_of, message.job_ids)))
 
     def epoch_of(self, job_id: str) -> int:
         """The epoch in which this node is or becomes master; else 0, ``OVER`` or ``CUT_OFF``."""
         job = self._job(job_id)
         if job is None:
-            return OVER if self.watcher.over_here(job_id) else 0
-        return job.epoch_in_force if job.ended_s is None else OVER
+            return OVER if self.watcher.has_ended(job_id) else 0
+        return job.current_epoch if job.ended_s is None else OVER
 
     def lines(self) -> tuple[JobLine, ...]:
         with self._lock:
@@ -198,8 +169,6 @@ class Masters:
     def _job(self, job_id: str) -> JobMaster | None:
         with self._lock:
             return self._jobs.get(job_id)
-
-    # ------------------------------------------------------------------ the node's own events
 
     def nodes_changed(self, nodes: tuple[NodeSlots, ...]) -> None:
         with self._lock:
@@ -242,7 +211,7 @@ class Masters:
             self._is_ticking = False
 
     def tell_of_ends(self) -> None:
-        """Tell all nodes of the jobs that have ended since the last call and are still kept."""
+        """Announce the jobs that have ended since the last call and are still kept."""
         with self._lock:
             ended = [job for job in self._jobs.values() if job.ended_s is not None]
         for job in ended:

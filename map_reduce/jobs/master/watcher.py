@@ -1,4 +1,13 @@
-"""Watches the masters of other nodes' jobs, and takes over from a silent one."""
+"""Watches the masters of other nodes' jobs, and takes over from a silent one.
+
+The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
+once in a round for all its jobs. Records are read in other threads, since that can take long
+(``jobs/steps.py``). Handlers answer from the watcher's memory. If a job has ended and its
+master is gone, its record is read when a client asks.
+
+When the time to live of an ended job is over, the first watcher in the order of the ring deletes
+the job everywhere. Its master cannot do this if it has died.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +15,17 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from enum import Enum
 from typing import Protocol
 
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
-from map_reduce.jobs.history import past_of_record
+from map_reduce.jobs.history.entries import past_of_record
 from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.jobs.master.journal import WITHIN_S
-from map_reduce.jobs.master.master import job_of, read_specification
+from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
 from map_reduce.jobs.steps import AskNode, Crew, FetchBlock, Steps, tell
 from map_reduce.messages import (
@@ -41,7 +51,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease, remarked
 from map_reduce.records.paxos import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
@@ -50,98 +59,29 @@ from map_reduce.util.lazy import Log
 log = Log(__name__)
 
 
-class WatchStep(Enum):
-    """What a watcher does about a job now."""
-
-    REST = "rest"
-    READ = "read"  # read the job's record
-    TAKE = "take"  # take the job over, from the last epoch seen
-
-
-class JobWatch:
-    """One watcher's knowledge of one job.
-
-    Args:
-        lease_s: how long to wait for a silent master, unless the record says longer.
-        now_s: this watcher's own clock, monotonic.
-    """
-
-    def __init__(self, lease_s: float, now_s: float) -> None:
-        self.lease = Lease()
-        self._lease_s = lease_s
-        self._version = 0  # of the record when it was last read
-        self._changed_s = now_s  # when the record last changed, or the master last answered
-        self._read_s = now_s
-        self._silent = False
-        self._denied = False
-
-    @property
-    def is_at_peace(self) -> bool:
-        """Whether the job has a master and it is not silent."""
-        return self.lease.master is not None and not self._silent
-
-    def heard(self, epoch: int, now_s: float) -> None:
-        """Note an answer of the known master, with its epoch."""
-        if epoch >= self.lease.epoch:
-            self._changed_s = now_s
-            self._silent = self._denied = False
-
-    def unheard(self, denied: bool) -> None:
-        """Note that the master is silent. ``denied``: it has ended, or is no longer the master."""
-        self._silent = True
-        self._denied = self._denied or denied
-
-    def read(self, lease: Lease, version: int, now_s: float) -> None:
-        """Note what the record contains."""
-        self._read_s = now_s
-        if version <= max(0, self._version):
-            return  # nothing new; a record that was never written has version 0
-        if (lease.epoch, lease.master) != (self.lease.epoch, self.lease.master):
-            self._silent = self._denied = False  # another master: ask it first
-        self._version, self.lease, self._changed_s = version, lease, now_s
-
-    def lost(self, lease: Lease, now_s: float) -> None:
-        """Note that this node tried to be master, or was it, and the record names another one."""
-        if lease.epoch >= self.lease.epoch:
-            self.lease, self._changed_s = lease, now_s
-            self._silent = self._denied = False
-
-    def step(self, now_s: float, rank: int, late_s: float = 0.0) -> WatchStep:
-        """What to do now.
-
-        Args:
-            rank: how many nodes should try before this one.
-            late_s: extra time for the master, since this watcher runs late itself.
-        """
-        if self.is_at_peace:
-            return WatchStep.REST
-        due_s = self._changed_s + rank * TAKEOVER_STAGGER_S
-        if self.lease.epoch == 0 or (self.lease.master is not None and not self._denied):
-            told_s = min(self.lease.lease_s, LEASE_TIMES_MAX * self._lease_s)
-            due_s += max(self._lease_s, told_s) + late_s
-        if now_s < due_s:
-            seldom = now_s - self._read_s < self._lease_s / 3
-            return WatchStep.REST if seldom or not self._silent else WatchStep.READ
-        return WatchStep.TAKE if self._read_s >= due_s else WatchStep.READ
-
-
-# ------------------------------------------------------------------ the watcher
-
-
-VIEWS_MAX = 64
+ENDINGS_KEPT_MAX = 64
 """How many ended jobs' records to remember: those that were asked for last."""
 
+
 LINES_MAX = 1000
+
+
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 1.0
+
 
 JOBS_PER_S_MAX = 1000
 """Jobs that each watcher checks a second, up to 1,000. Masters of many have longer leases too."""
 
+
 TTL_STAGGER_S = 5.0
-JOBS_PER_QUESTION_MAX = 1000
+
+
+JOBS_PER_REQUEST_MAX = 1000
+
 
 AGE_S_MIN = 60.0
-"""A job that ended longer ago did so before this node started or heard of it."""
+"""A job that ended longer ago did so before this node started or learnt of it."""
+
 
 TakeOver = Callable[[str, BlockRef, int], None]
 """Become the master of a job, after the master of the given epoch."""
@@ -155,7 +95,7 @@ class Specifications(Protocol):
     def ref_of(self, name: str) -> BlockRef | None: ...
 
 
-class _Watched(msgspec.Struct):
+class _WatchedJob(msgspec.Struct):
     """A watched job."""
 
     spec: BlockRef
@@ -173,12 +113,12 @@ class _Watched(msgspec.Struct):
     note: str = ""  # what happened to this node as its master
 
 
-_Deed = Callable[[str, _Watched, Birth], Steps[None]]
+_SlowWork = Callable[[str, _WatchedJob, Birth], Steps[None]]
 """Slow work for a job."""
 
 
 class Watcher:
-    """Watches jobs; see the module's docstring. Safe to use from many threads.
+    """Watches the jobs whose specification this node has. Safe to use from many threads.
 
     Args:
         result_ttl_s: how long an ended job is kept.
@@ -186,26 +126,24 @@ class Watcher:
 
     def __init__(
         self,
-        around: Surroundings,
+        context: Surroundings,
         store: Specifications,
         *,
         result_ttl_s: float,
         is_mine: Callable[[str], bool],
         take_over: TakeOver,
     ) -> None:
-        self._around = around
+        self._around = context
         self._store = store
         self._result_ttl_s = result_ttl_s
         self._is_mine = is_mine
         self._take_over = take_over
         self._changed: deque[str] = deque()  # names of new and deleted blocks
         self._lock = threading.Lock()
-        self._jobs: dict[str, _Watched] = {}
-        self._views: OrderedDict[str, JobEnd] = OrderedDict()
+        self._jobs: dict[str, _WatchedJob] = {}
+        self._endings: OrderedDict[str, JobEnd] = OrderedDict()
         for ref in store.refs():
             self.changed(ref.name)
-
-    # ------------------------------------------------------------------ taking in news
 
     def changed(self, name: str) -> None:
         """Note that a block was stored or deleted. The store calls this with its own lock held."""
@@ -220,7 +158,7 @@ class Watcher:
                 job.ended_s = self._around.clock.now_s()
             if blocks:
                 self._jobs.pop(job_id, None)
-                self._views.pop(job_id, None)
+                self._endings.pop(job_id, None)
 
     def left(self, job_id: str, lease: Lease | None, note: str) -> None:
         """Note that this node is not the job's master. ``lease`` names the master, if known."""
@@ -228,21 +166,19 @@ class Watcher:
             job = self._jobs.get(job_id)
             if job is not None and lease is not None:
                 job.note = note
-                job.watch.lost(lease, self._around.clock.now_s())
-
-    # ------------------------------------------------------------------ answering questions
+                job.watch.note_other_master(lease, self._around.clock.now_s())
 
     def status(self, message: GetJob) -> Message:
         """The status of a job whose master is another node, as far as it is known here."""
-        self._note_changes()
+        self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(message.job_id)
             if job is None:
                 return NoJob(message.job_id)
             lease = job.watch.lease
-            ending = self._views.get(message.job_id)
+            ending = self._endings.get(message.job_id)
             if ending is None and (job.ended_s is not None or job.birth is None):
-                self._start(message.job_id, job, self._look)
+                self._start(message.job_id, job, self._read_record)
                 if not job.waiting_for:
                     return Busy()
             shown = ending or JobEnd(job.progress)
@@ -268,11 +204,11 @@ class Watcher:
     def hear(self, report: AttemptReport | AttemptsRunning) -> Answer:
         """Answer a report to a master that is not here."""
         job_id = job_of(report)
-        return JobOver(job_id) if self.over_here(job_id) else NoJob(job_id)
+        return JobOver(job_id) if self.has_ended(job_id) else NoJob(job_id)
 
     def cancel(self, job_id: str, reason: str, *, release: bool = False) -> bool:
         """Ask for a job's end in its record, soon. Returns False if the job is unknown here."""
-        self._note_changes()
+        self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(job_id)
             if job is None:
@@ -288,7 +224,7 @@ class Watcher:
             job = self._jobs.get(job_id)
             return job is not None and (job.watch.lease.epoch > 0 or job.ended_s is not None)
 
-    def over_here(self, job_id: str) -> bool:
+    def has_ended(self, job_id: str) -> bool:
         """Whether this node knows that the job has ended."""
         with self._lock:
             job = self._jobs.get(job_id)
@@ -310,8 +246,6 @@ class Watcher:
                 if not self._is_mine(job_id)
             )
 
-    # ------------------------------------------------------------------ the loop
-
     @property
     def pause_s(self) -> float:
         """The time between two rounds. It grows with the number of jobs, as each round does."""
@@ -319,57 +253,59 @@ class Watcher:
 
     def step(self) -> None:
         """Run one round: check masters and ended jobs. Called by one thread."""
-        self._note_changes()
+        self._apply_block_changes()
         now_s = self._around.clock.now_s()
-        questions: dict[Member, list[str]] = {}
+        by_master: dict[Member, list[str]] = {}
         with self._lock:
             for job_id, job in list(self._jobs.items()):
                 if job.busy or self._is_mine(job_id):
                     continue
                 if job.ended_s is not None:
-                    self._see_to_ended(job_id, job, now_s)
+                    self._check_ended(job_id, job, now_s)
                     continue
                 if job.release and job.waiting_for:
                     self._delete(job_id, job)  # the record may never have a majority again
                     continue
                 if job.cancel:
-                    self._start(job_id, job, self._leave_word)
+                    self._start(job_id, job, self._write_cancellation)
                     continue
-                self._see_to(job_id, job, now_s)
+                self._check_master(job_id, job, now_s)
                 master = job.watch.lease.master
                 if master is not None and not job.busy:
-                    questions.setdefault(master, []).append(job_id)
-        for master, job_ids in questions.items():
-            for start in range(0, len(job_ids), JOBS_PER_QUESTION_MAX):
-                batch = job_ids[start : start + JOBS_PER_QUESTION_MAX]
-                self._around.driver.start(Crew.SENDERS, self._ask(master, batch))
+                    by_master.setdefault(master, []).append(job_id)
+        for master, job_ids in by_master.items():
+            for start in range(0, len(job_ids), JOBS_PER_REQUEST_MAX):
+                batch = job_ids[start : start + JOBS_PER_REQUEST_MAX]
+                self._around.driver.start(Crew.SENDERS, self._poll_master(master, batch))
 
-    def _see_to(self, job_id: str, job: _Watched, now_s: float) -> None:
-        if job.watch.is_at_peace:
+    def _check_master(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
+        if job.watch.has_live_master:
             return  # no look at the ring: there can be thousands of jobs
         rank = self._rank(job_id, job.watch.lease.master)
         step = job.watch.step(now_s, rank, self._around.me.allowance_s)
         if step is WatchStep.READ:
-            self._start(job_id, job, self._look)
+            self._start(job_id, job, self._read_record)
         elif step is WatchStep.TAKE:
             master, epoch = job.watch.lease.master, job.watch.lease.epoch
             log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
             self._take_over(job_id, job.spec, epoch)
 
-    def _see_to_ended(self, job_id: str, job: _Watched, now_s: float) -> None:
+    def _check_ended(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         assert job.ended_s is not None
         if job.birth is None and now_s - job.ended_s > TTL_STAGGER_S:
-            self._start(job_id, job, self._look)  # to learn how long to keep it
+            self._start(job_id, job, self._read_record)  # to learn how long to keep it
             return
         first_s = job.ended_s + (job.result_ttl_s or self._result_ttl_s) + TTL_STAGGER_S
         if job.release or (
             now_s > first_s and now_s > first_s + TTL_STAGGER_S * self._rank(job_id, None)
         ):
             self._delete(job_id, job)
-            job.ended_s = now_s  # this node hears it too and forgets the job, or tries again
+            job.ended_s = (
+                now_s  # this node gets the message too and forgets the job, or tries again
+            )
 
-    def _delete(self, job_id: str, job: _Watched) -> None:
-        self._around.tell_nodes(EndJob(job_id, blocks=True))
+    def _delete(self, job_id: str, job: _WatchedJob) -> None:
+        self._around.broadcast(EndJob(job_id, blocks=True))
         job.release = False
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
@@ -382,7 +318,7 @@ class Watcher:
             if node.member not in (me, silent)
         )
 
-    def _note_changes(self) -> None:
+    def _apply_block_changes(self) -> None:
         while self._changed:
             try:
                 job_id = self._changed.popleft()
@@ -394,17 +330,15 @@ class Watcher:
                     self._jobs.pop(job_id, None)
                 elif job_id not in self._jobs:
                     watch = JobWatch(self._around.lease_s, self._around.clock.now_s())
-                    self._jobs[job_id] = _Watched(ref, watch)
+                    self._jobs[job_id] = _WatchedJob(ref, watch)
 
-    # ------------------------------------------------------------------ slow work
-
-    def _start(self, job_id: str, job: _Watched, call: _Deed) -> None:
+    def _start(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> None:
         """Start slow work for a job, unless some is under way. Call with the lock held."""
         if not job.busy:
             job.busy = True
             self._around.driver.start(Crew.WRITERS, self._work(job_id, job, call))
 
-    def _work(self, job_id: str, job: _Watched, call: _Deed) -> Steps[None]:
+    def _work(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> Steps[None]:
         failed = False
         try:
             birth = yield from self._birth(job_id, job)
@@ -422,7 +356,7 @@ class Watcher:
             with self._lock:
                 job.busy, job.failed = False, failed
 
-    def _birth(self, job_id: str, job: _Watched) -> Steps[Birth]:
+    def _birth(self, job_id: str, job: _WatchedJob) -> Steps[Birth]:
         if job.birth is None:
             spec = yield from read_specification(job.spec)
             birth = Birth.decode(spec.birth, job_id)
@@ -432,30 +366,32 @@ class Watcher:
             return birth
         return job.birth
 
-    def _look(self, job_id: str, job: _Watched, birth: Birth) -> Steps[None]:
+    def _read_record(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
         """Read the job's record."""
-        state = yield from self._state(birth.record())
+        state = yield from self._read_state(birth.record())
         lease = Lease.decode(state.value)
         if state.deleted:
             yield from tell(self._around.me.member, EndJob(job_id, blocks=True))
             return
         past = past_of_record(job_id, state.value)
         if past is not None:
-            self._around.note_past(past)  # its master may have died before it told any node
-        found = JobState.decode(lease.payload)
-        ending = None if found.ending is None else (yield from self._with_parts(found.ending))
+            self._around.note_past(past)  # its master may have died before it notified any node
+        job_state = JobState.decode(lease.payload)
+        ending = (
+            None if job_state.ending is None else (yield from self._load_parts(job_state.ending))
+        )
         now_s = self._around.clock.now_s()
         with self._lock:
             job.waiting_for = ()
-            job.watch.read(lease, state.version, now_s)
+            job.watch.note_record(lease, state.version, now_s)
             if ending is None:
                 return
             job.ended_s = now_s - _age_s(ending) if job.ended_s is None else job.ended_s
-            self._views[job_id] = ending
-            while len(self._views) > VIEWS_MAX:
-                self._views.popitem(last=False)
+            self._endings[job_id] = ending
+            while len(self._endings) > ENDINGS_KEPT_MAX:
+                self._endings.popitem(last=False)
 
-    def _state(self, record: Record) -> Steps[RecordState]:
+    def _read_state(self, record: Record) -> Steps[RecordState]:
         """The record's state. An ended job's is final, so this node's copy will do if too few
         members answer."""
         try:
@@ -467,18 +403,18 @@ class Watcher:
             return msgspec.structs.replace(record.at_birth, value=value, version=1)
         return state
 
-    def _with_parts(self, ending: JobEnd) -> Steps[JobEnd]:
+    def _load_parts(self, ending: JobEnd) -> Steps[JobEnd]:
         if ending.parts_ref is None:
             return ending
         parts = decode_parts((yield FetchBlock(ending.parts_ref)))
         return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
 
-    def _leave_word(self, job_id: str, job: _Watched, birth: Birth) -> Steps[None]:
-        """Tell the job's master, now or later, through the record that the job must end."""
+    def _write_cancellation(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
+        """Write to the job's record that it must end. Its present or next master reads that."""
         reason = job.cancel
 
-        def payload(found: bytes) -> bytes | None:
-            state = JobState.decode(found)
+        def payload(stored: bytes) -> bytes | None:
+            state = JobState.decode(stored)
             if state.cancel or state.ending is not None:
                 return None
             return msgspec.structs.replace(state, cancel=reason).encode()
@@ -487,7 +423,7 @@ class Watcher:
         with self._lock:
             job.cancel = ""
 
-    def _ask(self, master: Member, job_ids: list[str]) -> Steps[None]:
+    def _poll_master(self, master: Member, job_ids: list[str]) -> Steps[None]:
         message = WatchJobs(tuple(job_ids))
         epochs: Iterable[int | None]
         try:
@@ -506,9 +442,9 @@ class Watcher:
                 if epoch == OVER:
                     job.ended_s = now_s if job.ended_s is None else job.ended_s
                 elif epoch and epoch != CUT_OFF:
-                    job.watch.heard(epoch, now_s)
+                    job.watch.note_answer(epoch, now_s)
                 else:
-                    job.watch.unheard(denied=epoch == 0)
+                    job.watch.note_silence(denied=epoch == 0)
 
 
 def _age_s(ending: JobEnd) -> float:

@@ -1,4 +1,4 @@
-"""Schedules one job: which node runs which task, which outputs count, and when the job ends.
+"""Schedules the tasks of one job.
 
 Theory of operation
 ===================
@@ -15,8 +15,8 @@ waits, reads no clock, and sees ids, sizes and times but no user data. The job's
 The rules:
 
 1.  **Cut.** A job has one map task for each split. Its reduce tasks are made when all map output is
-    measured (``ledger.py``). If there is only one map task, it also reduces.
-2.  **Give.** A node with a free slot gets a task at once: the least loaded node first, slow ones
+    measured (``partitioning.py``). A job's only map task also reduces.
+2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
     last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
     queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
     order travels. Queued tasks that wait too long move to another node. Jobs do not know each
@@ -25,18 +25,18 @@ The rules:
     since each needs all of them.
 3.  **Divide.** If input records are slow, an attempt gives back those that it has not begun. Its
     task keeps the others, and the rest waits as a new task. Each node is given only as much of it
-    as lets all nodes end at about the same time (:class:`Grain`). Other attempts at the task
+    as lets all nodes end at about the same time (``task_sizer.py``). Other attempts at the task
     would do more than it has now, and are stopped. A task that was committed once is never divided
     again, so the ledger's entries for neighbours never overlap. If keys are slow and slots are
     free, the reduce starts over with more tasks, as long as none of its tasks has ended. If
     nothing may start twice (rule 8), there are some for each slot from the start.
 4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
     in flight (repeated, late or given up) are ignored. Results that count are written to the job's
-    ledger in the ring in batches (:class:`~map_reduce.jobs.scheduling.recovery.Commits`), before other nodes can
+    ledger in the ring in batches (``commits.py``), before other nodes can
     see anything that follows from them: a reduce task that reads the output, or the end.
-5.  **Whose fault.** An attempt that fails for good fails the job. An attempt that fails through its
-    own fault (user code raised, its process died, it ran out of time) is repeated, with care and if
-    possible on another node, until that is hopeless or an input record is found guilty
+5.  **Retry.** An attempt that fails for good fails the job. An attempt that fails through its
+    own fault (user code raised, its process died, it ran out of time) is repeated, with its records
+    traced and if possible on another node, until that is hopeless or a bad input record is found
     (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
     every other node before it fails.
     An attempt that is lost without fault (its node is gone or silent, a map output could not be
@@ -49,13 +49,13 @@ The rules:
 7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
     and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
     ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
-8.  **Back up.** If slots are free and no task waits for them, a task that is much slower than
+8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
     expected is started a second time on another node, if the job and the cluster allow it
     (``backups``). The first success counts, and the other attempt is stopped.
 9.  **Take over.** A scheduler that starts with TakenOver continues another master's work: tasks
     that the ledger lists are committed, and attempts that the nodes run are in flight
-    (``ledger.py``). Recorded failures still count; losses are counted afresh.
-10. **Whose clock.** These times only count while the scheduler itself is awake: a pause of its own
+    (``recovery.py``). Recorded failures still count; losses are counted afresh.
+10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
     process counts for little, so it does not take all other nodes for dead.
 
 The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
@@ -65,50 +65,52 @@ output).
 
 from __future__ import annotations
 
-import heapq
 import math
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
-from map_reduce.jobs.scheduling import retries
-from map_reduce.jobs.scheduling.ledger import (
-    PARTITIONS_PER_SLOT,
-    REDUCE_TASKS_PER_SLOT,
-    Ledger,
-    ProgressCount,
-)
-from map_reduce.jobs.scheduling.placement import Flights, Nodes, Pending
-from map_reduce.jobs.scheduling.recovery import Commits, adopt, restore
-from map_reduce.jobs.scheduling.retries import Blame, Losses
-from map_reduce.jobs.scheduling.speculation import Backups, Idle
-from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
-from map_reduce.jobs.scheduling.stored import JobEnd
-from map_reduce.jobs.scheduling.task_report import tasks_of
-from map_reduce.jobs.scheduling.tasks import (
-    JOB_TRANSITIONS,
-    LAST_STEP,
-    Attempt,
+from map_reduce.jobs.scheduling import job_failures
+from map_reduce.jobs.scheduling.commits import Commits
+from map_reduce.jobs.scheduling.effects import Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
     Cancel,
     Committed,
-    Effect,
     Event,
-    FinalTask,
-    Finish,
+    NodesKnown,
+    TakenOver,
+    Tick,
+)
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.losses import Losses
+from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
+from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.recovery import adopt, restore
+from map_reduce.jobs.scheduling.retries import Blame
+from map_reduce.jobs.scheduling.running import Flights
+from map_reduce.jobs.scheduling.speculation import Backups, Idle
+from map_reduce.jobs.scheduling.stall_timeout import Patience
+from map_reduce.jobs.scheduling.states import (
+    JOB_TRANSITIONS,
+    LAST_STEP,
     JobPhase,
     JobStep,
+    TaskStep,
+    after,
+)
+from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.jobs.scheduling.task_queue import Pending, given
+from map_reduce.jobs.scheduling.task_sizer import Grain
+from map_reduce.jobs.scheduling.tasks import (
+    Attempt,
+    FinalTask,
     MapTask,
-    NodesKnown,
     NodeState,
     ReduceTask,
-    Start,
-    Stop,
-    TakenOver,
     Task,
-    TaskStep,
-    Tick,
-    after,
     still_pending,
 )
 from map_reduce.jobs.scheduling.timeline import TimelineKeeper
@@ -121,7 +123,6 @@ from map_reduce.messages import (
     Figures,
     GivenBack,
     JobSpec,
-    JobTasks,
     MapOutput,
     OutputPart,
     Progress,
@@ -130,13 +131,12 @@ from map_reduce.messages import (
     RoomAgain,
     Running,
     Source,
-    path_of,
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages.work import HEAVY_S
 
-NOTHING = Pending()
+NO_TASKS = Pending()
 
 
 class JobScheduler:
@@ -153,7 +153,7 @@ class JobScheduler:
         backups: whether to start lagging tasks a second time if the job does not say.
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
         losses_max: how often a task can be lost without its own fault.
-        unlisted_s_max: how long a node can leave an attempt out of its signs of life.
+        unlisted_s_max: how long a node can leave an attempt out of its heartbeats.
         sources_per_event_max: how many map outputs the reduce tasks given out at one event can
             name, if there are several tasks: naming them takes time. More tasks are given out when
             the nodes answer.
@@ -189,24 +189,24 @@ class JobScheduler:
         self.phase = JobPhase.WAITING
         self.ledger = Ledger()
         self.nodes = Nodes(spec.readers, zlib.crc32(spec.job_id.encode()), near)
-        self.blame = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
+        self.retry_policy = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
         self.map_queue = Pending()
         self.final_queue = Pending()
         self.commits = Commits()
-        self.grain = Grain()
+        self.task_sizer = Grain()
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = TimelineKeeper(now_s)
 
         on = backups if spec.rules.backups is None else spec.rules.backups
         self.backups = Backups(self.timeout_s, on)
         self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
-        self._account = ProgressCount(spec.input_bytes, now_s - elapsed_s)
-        self._flights = Flights(self.nodes, self._account)
-        self._losses = Losses(self.ledger, self.nodes, self.commits, self._account, losses_max)
-        self.attempts = self._flights.attempts
-        self._read: InputFigures | None = None  # None until the first call of figures()
+        self._progress = ProgressCount(spec.input_bytes, now_s - elapsed_s)
+        self._running = Flights(self.nodes, self._progress)
+        self._losses = Losses(self.ledger, self.nodes, self.commits, self._progress, losses_max)
+        self.attempts = self._running.attempts
+        self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[Effect] = []
-        self._patience = Patience(spec, no_node_s_max, now_s)
+        self._stall_timeout = Patience(spec, no_node_s_max, now_s)
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -220,35 +220,35 @@ class JobScheduler:
         self._real_s = max(self._real_s, now_s)
         match event:
             case AttemptTaken():
-                self._taken(event)
+                self._on_taken(event)
             case AttemptsRunning():
-                self._still_running(event.node, event.running)
+                self._on_heartbeat(event.node, event.running)
             case Committed():
-                self._committed(event.number)
+                self._on_committed(event.number)
             case _ if self.ending is not None:
                 pass
             case AttemptEnded():
-                self._ended(event)
+                self._on_ended(event)
             case TakenOver():
-                self._taken_over(event)
+                self._on_taken_over(event)
             case NodesKnown():
-                self._nodes_known(event)
+                self._on_nodes_known(event)
             case AttemptRefused():
-                self._refused(event)
+                self._on_refused(event)
             case RoomAgain():
-                self._has_room(event.node)
+                self._on_room_again(event.node)
             case GivenBack():
-                self._given_back(event)
+                self._on_given_back(event)
             case Tick():
-                self._tick()
+                self._on_tick()
             case Cancel():
-                self._fail(retries.cancelled(event.reason), JobPhase.CANCELLED)
+                self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
         if self.ending is None:
             # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
-            # a thousand signs of life a second would cause a thousand of these looks.
+            # a thousand heartbeats a second would cause a thousand of these looks.
             if isinstance(event, AttemptTaken) and not event.behind_others:
                 if not self.ledger.maps_missing:  # there can be orders too long for one event
-                    self._give()
+                    self._assign()
             else:
                 self._advance(
                     backs_up=not isinstance(event, AttemptsRunning | AttemptTaken)
@@ -263,28 +263,26 @@ class JobScheduler:
 
     def progress(self, now_s: float) -> Progress:
         """The job's progress. It never goes down."""
-        return self._account.show(self.phase, self.ledger, now_s)
+        return self._progress.show(self.phase, self.ledger, now_s)
 
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
-        if self._read is None:
-            self._read = InputFigures.of(self.spec)
-        return figures_of(self._read, self.spec.partitions, self.ledger, self.nodes)
+        if self._input_figures is None:
+            self._input_figures = InputFigures.of(self.spec)
+        return figures_of(self._input_figures, self.spec.partitions, self.ledger, self.nodes)
 
     def _mark(self) -> None:
-        ledger, account = self.ledger, self._account
+        ledger, progress = self.ledger, self._progress
         missing = ledger.maps_missing + ledger.finals_missing
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
         at_work = [attempt.node for attempt in self.attempts.values() if not attempt.waits]
         memory_bytes = sum(node.memory_bytes for node in set(at_work))
-        done = (account.records, account.input_bytes, tasks)
+        done = (progress.records, progress.input_bytes, tasks)
         self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
 
-    def tasks(self, now_s: float) -> JobTasks:
-        """Describe the tasks for users. Takes time in proportion to those in flight."""
-        return tasks_of(self, self._now_s + max(0.0, now_s - self._real_s))
-
-    # -------------------------------------------------------------- progress of the job
+    def awake_time_s(self, now_s: float) -> float:
+        """Convert a time to the scheduler's own clock, which leaves out its pauses: rule 10."""
+        return self._now_s + max(0.0, now_s - self._real_s)
 
     def _advance(self, backs_up: bool) -> None:
         ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
@@ -292,34 +290,34 @@ class JobScheduler:
             if not slots:
                 return
             ledger.cut(self.spec)
-            self._queue_up()
+            self._fill_queues()
             self._job_step(JobStep.PLANNED)
         elif not (ledger.maps_missing or ledger.reduce_planned) and splits:
             ledger.plan_reduce(slots)
-            self._queue_up()
+            self._fill_queues()
             if ledger.finals:
                 self.commits.cut()
                 self._job_step(JobStep.ALL_MAPPED)
         if ledger.maps_missing or ledger.finals_missing:
-            self._give()
+            self._assign()
             if backs_up:
                 self._back_up()
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
-    def _taken_over(self, event: TakenOver) -> None:
+    def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
         self.nodes.update(event.nodes, self._now_s)
         if self.spec.splits:
-            restore(self.ledger, self.nodes, self._account, self.spec, event)
-            for unwanted in adopt(self.ledger, self.nodes, self._flights, event, self._now_s):
+            restore(self.ledger, self.nodes, self._progress, self.spec, event)
+            for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
-            self._queue_up()
+            self._fill_queues()
             self._job_step(JobStep.PLANNED)
             if event.written.cuts:
                 self._job_step(JobStep.ALL_MAPPED)
 
-    def _queue_up(self) -> None:
+    def _fill_queues(self) -> None:
         """Queue all tasks that have to be given out."""
         self.map_queue = Pending(still_pending(self.ledger.map_tasks()))
         self.final_queue = Pending(still_pending(self.ledger.finals_in_order()))
@@ -336,10 +334,10 @@ class JobScheduler:
     ) -> None:
         """Decide the end. It is announced after it is written."""
         self._mark()
-        self._account.close(self._real_s)
+        self._progress.close(self._real_s)
         self.commits.ended()
         self.ending = JobEnd(
-            self._account.show(phase, self.ledger, self._real_s),
+            self._progress.show(phase, self.ledger, self._real_s),
             parts,
             failure,
             tally=self.ledger.tally.shown(),
@@ -354,7 +352,7 @@ class JobScheduler:
         if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
             self._effects.append(self.commits.batch(self.ledger, self.ending))
 
-    def _committed(self, number: int) -> None:
+    def _on_committed(self, number: int) -> None:
         batch = self.commits.written(number)
         if batch is None or batch.ending is None:
             return
@@ -364,19 +362,17 @@ class JobScheduler:
     def _job_step(self, step: JobStep) -> None:
         self.phase = after(JOB_TRANSITIONS, self.phase, step)
 
-    # -------------------------------------------------------------- giving tasks to nodes
-
-    def _give(self) -> None:
+    def _assign(self) -> None:
         maps = self.ledger.maps_total
         for task, node in given(self._queue, self.nodes, maps, self.sources_per_event_max):
             if isinstance(task, MapTask):
-                self._leave_some(task)
+                self._trim_task(task)
             self._start(task, node)
 
     def _back_up(self) -> None:
         """Use free slots that no task waits for: move attempts that wait for slots of other nodes,
         and start lagging tasks a second time."""
-        if self._queue is NOTHING:
+        if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
         free = self.nodes.with_room(readers_only=False, queueing=False)
         if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
@@ -396,7 +392,7 @@ class JobScheduler:
         """The tasks that can be given out now."""
         if self.ledger.maps_missing:
             return self.map_queue
-        return self.final_queue if self.commits.maps_written else NOTHING
+        return self.final_queue if self.commits.maps_written else NO_TASKS
 
     def _start(self, task: Task, node: NodeState) -> None:
         number = task.attempts_begun
@@ -404,27 +400,25 @@ class JobScheduler:
         index, first = task.place
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first)
         work = self.ledger.work(task, self._patience_s(task))
-        self._flights.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
-        skipping = self.blame.skipping(task, node)
+        skipping = self.retry_policy.skipping(task, node)
         self._effects.append(Start(node.member, id_, work, careful, skipping))
-
-    # -------------------------------------------------------------- slow input records
 
     def _patience_s(self, task: Task) -> float:
         """How slow input records can be before an attempt gives some back: rule 3."""
         if not isinstance(task, MapTask) or task.settled or task.attempts:
             return math.inf
-        if self.ledger.is_parted and not self.ledger.room_for_parts(task):
+        if self.ledger.is_divided and not self.ledger.room_for_parts(task):
             return math.inf
-        return HEAVY_S if task.end is None else self.grain.patience_s
+        return HEAVY_S if task.end is None else self.task_sizer.patience_s
 
-    def _leave_some(self, task: MapTask) -> None:
+    def _trim_task(self, task: MapTask) -> None:
         """Before a task is given out, cut off what is too much for one node."""
-        if not self.grain.is_heavy or task.settled or (end := task.end) is None:
+        if not self.task_sizer.is_heavy or task.settled or (end := task.end) is None:
             return
         length, waiting = end - task.first, len(self.map_queue) + 1
-        records = self.grain.records(length, waiting, self.nodes.slots_total)
+        records = self.task_sizer.records(length, waiting, self.nodes.slots_total)
         if records >= length or not (room := self.ledger.room_for_parts(task)):
             return
         records = max(records, length * waiting // room)
@@ -432,17 +426,17 @@ class JobScheduler:
             at = task.first + records
             self.map_queue.add(self.ledger.part(task, at, task.bytes_before(at)))
 
-    def _given_back(self, event: GivenBack) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_given_back(self, event: GivenBack) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is not None:
-            self._served(attempt.node)
+            self._note_alive(attempt.node)
             if event.rest.first:
-                self._part(attempt, event.rest)
+                self._divide(attempt, event.rest)
             else:
-                self._reduce_apart(attempt.task)
+                self._repartition_reduce(attempt.task)
 
-    def _part(self, attempt: Attempt, rest: Rest) -> bool:
-        """Give some of an attempt's input records to a new task. Returns whether it is still of
+    def _divide(self, attempt: Attempt, rest: Rest) -> bool:
+        """Move some of an attempt's input records to a new task. Returns whether it is still of
         use."""
         task = attempt.task
         if not isinstance(task, MapTask) or task.settled or rest.first <= task.first:
@@ -457,7 +451,7 @@ class JobScheduler:
         begun = rest.first - task.first
         left = self.ledger.part(task, rest.first, rest.kept_bytes)
         attempt.size_bytes = task.size_bytes
-        self.grain.given_back(rest.record_s, rest.read_s)
+        self.task_sizer.given_back(rest.record_s, rest.read_s)
         if left.end is None and rest.known > rest.first:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             beyond = self.ledger.part(left, rest.known, known_bytes)
@@ -465,9 +459,7 @@ class JobScheduler:
         self.map_queue.add(left)
         return True
 
-    # -------------------------------------------------------------- slow keys
-
-    def _reduce_apart(self, task: Task) -> None:
+    def _repartition_reduce(self, task: Task) -> None:
         """Start the reduce over with more tasks, if there are slots for them: rule 3."""
         if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
             return
@@ -482,20 +474,18 @@ class JobScheduler:
         if isinstance(task, MapTask):
             self._back_to_pending(task)
         else:
-            self._queue_up()
+            self._fill_queues()
             self.commits.cut()
 
-    # -------------------------------------------------------------- answers about attempts
-
-    def _taken(self, event: AttemptTaken) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_taken(self, event: AttemptTaken) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             self._stop_unwanted(event.attempt, event.node)
             return
         attempt.taken = True
-        self._served(attempt.node)
+        self._note_alive(attempt.node)
         if event.behind_others and not attempt.waits:
-            self._flights.behind_others(attempt, self._now_s)
+            self._running.behind_others(attempt, self._now_s)
 
     def _waits_behind_others(self, member: Member) -> bool:
         """Whether the node has just said that an attempt waits behind other jobs."""
@@ -503,95 +493,93 @@ class JobScheduler:
         waiting = () if node is None else node.attempts.values()
         return any(attempt.behind_others_s == self._now_s for attempt in waiting)
 
-    def _still_running(self, member: Member, running: tuple[Running, ...]) -> None:
+    def _on_heartbeat(self, member: Member, running: tuple[Running, ...]) -> None:
         node = self.nodes.get(member)
         if node is not None:
             node.heard_s = self._now_s
-            node.memory_bytes = sum(one.memory_bytes for one in running)
-        for one in running:
-            attempt = self._flights.find(one.attempt, member)
+            node.memory_bytes = sum(status.memory_bytes for status in running)
+        for status in running:
+            attempt = self._running.find(status.attempt, member)
             if attempt is None:
-                self._stop_unwanted(one.attempt, member)
+                self._stop_unwanted(status.attempt, member)
                 continue
-            self._flights.note(attempt, one, self._now_s)
+            self._running.note(attempt, status, self._now_s)
 
-    def _refused(self, event: AttemptRefused) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_refused(self, event: AttemptRefused) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         node = attempt.node
         self._drop(attempt, stop=not event.busy, kind="")
         if event.busy:
             node.heard_s = self._now_s
-            self._patience.served(self._now_s)
+            self._stall_timeout.served(self._now_s)
         else:
-            self._patience.refused(node.member, event.reason)
+            self._stall_timeout.refused(node.member, event.reason)
         self.nodes.rest(node, node.refused(), self._now_s)
         self._back_to_pending(attempt.task)
 
-    def _has_room(self, member: Member) -> None:
+    def _on_room_again(self, member: Member) -> None:
         node = self.nodes.get(member)
         if node is not None:
-            self._served(node)
+            self._note_alive(node)
             self.nodes.wake(node)
 
-    def _ended(self, event: AttemptEnded) -> None:
-        attempt = self._flights.find(event.attempt, event.node)
+    def _on_ended(self, event: AttemptEnded) -> None:
+        attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         task, outcome = attempt.task, event.outcome
-        self._served(attempt.node)
+        self._note_alive(attempt.node)
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
-        if rest is not None and not self._part(attempt, rest):
+        if rest is not None and not self._divide(attempt, rest):
             return
         self._drop(attempt, kind="failed" if isinstance(outcome, Failed) else task.phase)
         self.nodes.wake(attempt.node)
         if isinstance(outcome, Failed):
-            self._attempt_failed(attempt, outcome)
+            self._on_attempt_failed(attempt, outcome)
         elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
             self.backups.note(attempt, self._now_s)
-            self.nodes.paced(self._now_s - attempt.since_s)
+            self.nodes.note_task_time(self._now_s - attempt.since_s)
             for other in task.attempts:
                 self._drop(other, stop=True)
             done = self.ledger.commit(task, attempt.id, attempt.node.member, outcome)
             if isinstance(done, MapTask):
                 attempt.node.outputs[done] = None
-                self.grain.mapped(outcome.counts.records_in, outcome.counts.wall_s)
+                self.task_sizer.mapped(outcome.counts.records_in, outcome.counts.wall_s)
             self.commits.won(done, self._now_s)
             if not isinstance(done, ReduceTask):
-                self._account.add(outcome.counts)
-            if (failure := self.blame.excess()) is not None:
+                self._progress.add(outcome.counts)
+            if (failure := self.retry_policy.excess()) is not None:
                 self._fail(failure)
         else:
-            failure = retries.wrong_output(attempt.id, event.node, outcome)
-            self._attempt_failed(attempt, Failed(failure, retry=True))
+            failure = job_failures.wrong_output(attempt.id, event.node, outcome)
+            self._on_attempt_failed(attempt, Failed(failure, retry=True))
 
-    def _attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
+    def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
         task = attempt.task
-        self._account.attempts_failed += 1
+        self._progress.attempts_failed += 1
         if outcome.lost_sources and isinstance(task, ReduceTask):
-            self._sources_lost(attempt, outcome.lost_sources)
-        elif (failure := self.blame.verdict(attempt, outcome)) is not None:
+            self._on_sources_lost(attempt, outcome.lost_sources)
+        elif (failure := self.retry_policy.verdict(attempt, outcome)) is not None:
             self._fail(failure)
         else:
             self.commits.failed(task, self._now_s)
             self._back_to_pending(task)
 
-    # -------------------------------------------------------------- losses
-
-    def _nodes_known(self, event: NodesKnown) -> None:
+    def _on_nodes_known(self, event: NodesKnown) -> None:
         slots_before = self.nodes.slots_total
         for node in self.nodes.update(event.nodes, self._now_s):
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)
             self._lose_outputs(node, list(node.outputs))
         if not slots_before and self.nodes.slots_total:
-            self._patience.served(self._now_s)
+            self._stall_timeout.served(self._now_s)
 
-    def _tick(self) -> None:
+    def _on_tick(self) -> None:
         now_s = self._now_s
         self.nodes.wake_rested(now_s)
-        for attempt, why in self._flights.overdue(
+        for attempt, why in self._running.overdue(
             now_s, self.node_silence_s_max, self.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
@@ -599,13 +587,13 @@ class JobScheduler:
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
         )
-        failure = self._patience.ends_with(now_s, self.nodes, self._queue, at_work)
+        failure = self._stall_timeout.check(now_s, self.nodes, self._queue, at_work)
         if failure is not None:
             self._fail(failure)
 
-    def _sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
+    def _on_sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
         """A reduce attempt could not fetch or use these map outputs."""
-        self._count_loss(attempt.task, self._losses.told(attempt, sources))
+        self._count_loss(attempt.task, self._losses.note_lost_sources(attempt, sources))
         self._back_to_pending(attempt.task)
         for node, tasks in self._losses.unusable(sources):
             self._lose_outputs(node, tasks)
@@ -620,7 +608,7 @@ class JobScheduler:
         """Give up an attempt that is lost without its own fault."""
         if self.ending is not None:
             return
-        self._account.attempts_failed += 1
+        self._progress.attempts_failed += 1
         self._drop(attempt, stop, kind="failed")
         self._count_loss(attempt.task, why)
         self._back_to_pending(attempt.task)
@@ -629,19 +617,17 @@ class JobScheduler:
         if (failure := self._losses.count(task, why)) is not None:
             self._fail(failure)
 
-    # -------------------------------------------------------------- helpers
-
-    def _served(self, node: NodeState) -> None:
+    def _note_alive(self, node: NodeState) -> None:
         """Note that a node accepted or ended an attempt, or would accept one, so it works."""
         node.heard_s = self._now_s
-        self._patience.served(self._now_s)
+        self._stall_timeout.served(self._now_s)
         node.refusals = 0
 
     def _drop(self, attempt: Attempt, stop: bool = False, kind: str = "stopped") -> None:
         """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran."""
         if kind and not attempt.waits:
             self.timeline.ended(attempt, kind, self._now_s)
-        node = self._flights.end(attempt, self._now_s)
+        node = self._running.end(attempt, self._now_s)
         if stop:
             self._effects.append(Stop(node.member, attempt.id))
 
@@ -655,170 +641,3 @@ class JobScheduler:
         """Stop an attempt that is not needed, unless its output counts."""
         if attempt_id.job_id == self.spec.job_id and not self.ledger.is_winner(attempt_id):
             self._effects.append(Stop(member, attempt_id))
-
-
-# ----------------------------------------------------------------------
-# Choosing a node for each waiting task: rule 2 of the scheduler.
-
-
-def given(
-    queue: Pending, nodes: Nodes, sources_each: int, sources_max: int
-) -> Iterator[tuple[Task, NodeState]]:
-    """Take tasks from the queue, and yield each with its node. The caller starts each at once.
-
-    Args:
-        sources_each: how many map outputs a reduce task names.
-        sources_max: stop after tasks that name this many map outputs.
-    """
-    if not queue:
-        return  # looking at all nodes with room at each event would be slow
-    slots = nodes.slots_total
-    found = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
-    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(found)]
-    heapq.heapify(rooms)
-    sources = 0
-    while rooms and queue and sources < sources_max:
-        slow, _, order, node = heapq.heappop(rooms)
-        if node.queued >= 0 and (slow or len(queue) <= slots):
-            continue  # no task waits behind a slow node, or if tasks are few
-        task = queue.take(node, nodes)
-        if task is None:
-            continue
-        yield task, node
-        if isinstance(task, ReduceTask):
-            sources += sources_each
-        if node.queued < nodes.queued_max(node):
-            heapq.heappush(rooms, (slow, node.load, order, node))
-
-
-# ----------------------------------------------------------------------
-# How long a job can wait without progress before it fails: rule 7 of the scheduler.
-
-
-class Patience:
-    """Notes when a node last worked for the job, and when its input could last be read.
-
-    Args:
-        no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
-    """
-
-    def __init__(self, spec: JobSpec, no_node_s_max: float, now_s: float) -> None:
-        self._spec = spec
-        self._no_node_s_max = no_node_s_max
-        self._served_s = now_s
-        self._readable_s = now_s
-        self._last_refusal: tuple[Member, str] | None = None
-
-    def served(self, now_s: float) -> None:
-        """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
-        came."""
-        self._served_s = now_s
-
-    def refused(self, node: Member, reason: str) -> None:
-        self._last_refusal = node, reason
-
-    def ends_with(
-        self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool
-    ) -> Failure | None:
-        """The failure of a job that has waited too long for its input or for nodes, else None."""
-        bound_s, slots = self._no_node_s_max, nodes.slots_total
-        unreadable = None if nodes.readers_alive else queue.for_readers()
-        failure: Failure | None = None
-        if unreadable is None:
-            self._readable_s = now_s
-        elif slots and now_s - self._readable_s > bound_s:
-            path = path_of(self._spec.splits[unreadable.index])
-            failure = retries.no_reader(bound_s, path, self._spec.readers)
-        if (slots and unreadable is not None) or at_work:
-            self._served_s = now_s
-        elif now_s - self._served_s > bound_s:
-            if slots:
-                return retries.all_refuse(bound_s, self._last_refusal)
-            return retries.no_node(bound_s)
-        return failure
-
-
-# ----------------------------------------------------------------------
-# Share heavy input records: an attempt gives back those that it has not begun.
-#
-# The input is cut into tasks by its length, before the time for an input record is known. Usually
-# that is microseconds, and a task has many. But an input record can be a simulation, a download or
-# the name of a large file. A dozen of them in one task would wait for one another while other
-# workers are idle. So a slow attempt *gives back* the records that it has not begun::
-#
-#     records           0 1 2 3 4 5 6 7 8 9 10 11
-#     one task         |0 1 2 3 4 5 6 7 8 9 10 11|    begins on one worker
-#     after 20 ms      |0|1 2 3 4 5 6 7 8 9 10 11|    keeps its current record; the rest waits
-#     given to others  |0|1|2|3|4 5 6 7 8 9 10 11|    is cut when workers ask for it
-#
-# - **Whether** to give back is decided by the worker process, which sees its own speed
-#   (``is_heavy`` in ``execution/batches.py``).
-# - **How many** records go together from then on is decided by the job's master (:class:`Grain`):
-#   enough to be worth a task, and only a small part of the rest for each slot. So tasks become
-#   smaller towards the end, and all workers finish at about the same time (Polychronopoulos and
-#   Kuck, *Guided self-scheduling*, 1987), with few tasks even if there are many records.
-#
-# Such a task can be cut again: its attempts have more patience, based on the time of earlier
-# records, and give back the rest if that runs out.
-
-
-TASK_S_MIN = 0.03
-"""Tasks should take at least this long: an order and a report take a thirtieth of it."""
-
-TASK_S_MIN_PER_SLOT = 0.0005
-"""The same for each slot of the cluster, because one master handles all tasks."""
-
-READS_SHARE_MAX = 0.1
-"""Reading the split up to a task's first record should take at most this part of its time."""
-
-PARTS = 64
-"""The next task takes one part in ``PARTS`` of the remaining records, or one in ``PARTS_PER_SLOT``
-for each slot if that makes more parts."""
-
-PARTS_PER_SLOT = 4
-
-PATIENCE = 4.0
-"""An attempt waits for records that take up to this many times the expected time."""
-
-WEIGHT = 0.25
-"""Weight of the latest task in the expected time of an input record."""
-
-
-class Grain:
-    """Decides how many input records make a task, for one job. Starts when one was heavy."""
-
-    def __init__(self) -> None:
-        self.record_s = 0.0  # recent time for one record; 0.0 if no attempt has reported heavy ones
-        self._read_s = 0.0
-
-    @property
-    def is_heavy(self) -> bool:
-        """Whether the job's input records are heavy, as far as known."""
-        return self.record_s > HEAVY_S
-
-    def given_back(self, record_s: float, read_s: float) -> None:
-        """An attempt has found its input records heavy."""
-        self.record_s = max(self.record_s, record_s)
-        self._read_s = read_s
-
-    def mapped(self, records: int, seconds: float) -> None:
-        """A task has ended: update the time for a record."""
-        if self.record_s and records:
-            self.record_s += WEIGHT * (seconds / records - self.record_s)
-
-    def records(self, length: int, waiting: int, slots: int) -> int:
-        """How many of the ``length`` records of a task to give out together.
-
-        Args:
-            waiting: tasks that have not begun, including this one; all count as equally long.
-        """
-        if not self.is_heavy:
-            return length
-        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / READS_SHARE_MAX)
-        part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
-        return min(length, max(1, int(task_s / self.record_s), part))
-
-    @property
-    def patience_s(self) -> float:
-        """How long an input record of the next task can take."""
-        return max(HEAVY_S, PATIENCE * self.record_s)

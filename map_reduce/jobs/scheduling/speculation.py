@@ -1,4 +1,25 @@
-"""Decides when a slow attempt gets a backup on another node."""
+"""Decides when a slow attempt gets a backup on another node.
+
+A task on a slow node delays the whole job once all others are done. So nodes with free
+slots that no task waits for get *backup attempts* at tasks that lag (Dean and Ghemawat 2004,
+section 3.6). As in LATE (Zaharia et al. 2008), an attempt is judged by the time that it still
+needs, not by its progress::
+
+    expected    the time for a task of this size, from the last committed tasks: their
+                median time, or median time per byte times the size, whichever is longer
+    left        elapsed * (1 - progress) / progress, progress being the share of bytes that is
+                done; if it has not grown for a while, half of the elapsed time
+
+An attempt lags if ``left`` is well over ``expected``: then a new attempt will probably end first.
+If no task is committed yet, as in a job with a single task, an attempt lags after half of its time
+limit.
+
+An attempt that still waits for a slot of its node is not backed up but moved. If other jobs have
+these slots, the node says so. Then the attempt goes on to the next node that may be idle, first a
+few times at once, later less and less often. A backup runs on another node than the first attempt,
+and never on a node that has been slow itself. A task has at most two attempts at a time, and
+backups use at most a quarter of the slots.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +30,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
-from map_reduce.messages import (
-    AttemptId,
-)
+from map_reduce.messages import AttemptId
 
 BACKUP_AFTER_S_MIN = 1.0
 """Shorter attempts get no backup: it would not be worth it."""
@@ -65,10 +84,10 @@ class TaskTimes:
         """The expected time for a task of this size, or None if no task is committed."""
         if not self._last:
             return None
-        return max(_middle(self._seconds), _middle(self._rates) * size_bytes)
+        return max(_median(self._seconds), _median(self._rates) * size_bytes)
 
 
-def _middle(ordered: list[float]) -> float:
+def _median(ordered: list[float]) -> float:
     half = len(ordered) // 2
     return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
@@ -91,31 +110,31 @@ class Backups:
     def __init__(self, timeout_s: float, on: bool) -> None:
         self.on = on
         self._timeout_s = timeout_s
-        self._paces: dict[str, TaskTimes] = {}
+        self._times: dict[str, TaskTimes] = {}
 
     def note(self, attempt: Attempt, now_s: float) -> None:
-        pace = self._paces.setdefault(attempt.task.phase, TaskTimes())
-        pace.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
+        times = self._times.setdefault(attempt.task.phase, TaskTimes())
+        times.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
 
     def expected_s(self, attempt: Attempt) -> float | None:
         """The expected time for an attempt of its phase and size, or None if none was committed."""
-        pace = self._paces.get(attempt.task.phase)
-        return None if pace is None else pace.expected_s(attempt.size_bytes)
+        times = self._times.get(attempt.task.phase)
+        return None if times is None else times.expected_s(attempt.size_bytes)
 
     def wanted(
         self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: Idle, now_s: float
     ) -> Iterator[tuple[Task, NodeState]]:
         """Yield tasks of a kind to start a second time, each with its node. The caller must start
         each one before it asks for the next."""
-        room = backups_max(idle.slots_total) - sum(one.backup for one in attempts.values())
+        room = backups_max(idle.slots_total) - sum(other.backup for other in attempts.values())
         if not self.on or room <= 0:
             return
-        alone = [
-            one
-            for one in attempts.values()
-            if len(one.task.attempts) == 1 and isinstance(one.task, kind)
+        without_backup = [
+            other
+            for other in attempts.values()
+            if len(other.task.attempts) == 1 and isinstance(other.task, kind)
         ]
-        for attempt in self._lagging(alone, now_s):
+        for attempt in self._lagging(without_backup, now_s):
             node = node_for(attempt, idle.nodes)
             if node is not None:
                 yield attempt.task, node
@@ -129,9 +148,11 @@ class Backups:
         """Yield attempts that wait for a slot while another node is idle, each with that node. As
         in :meth:`wanted`, one after another."""
         free = [node for node in idle.nodes if node.taken_until_s <= now_s]
-        for attempt in [one for one in attempts.values() if one.waits or one.behind_others_s]:
-            patient = now_s - attempt.since_s < move_after_s(attempt, now_s)
-            if patient or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
+        for attempt in [
+            other for other in attempts.values() if other.waits or other.behind_others_s
+        ]:
+            too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
+            if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue
             node = node_for(attempt, free)
             if node is not None:
@@ -143,7 +164,7 @@ class Backups:
         for attempt in attempts:
             if lag := lag_s(attempt, self.expected_s(attempt), self._timeout_s, now_s):
                 lags.append((lag, attempt))
-        lags.sort(key=lambda one: one[0], reverse=True)
+        lags.sort(key=lambda pair: pair[0], reverse=True)
         return [attempt for _, attempt in lags]
 
 
@@ -171,8 +192,8 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
         return elapsed_s if elapsed_s >= TIMEOUT_SHARE * timeout_s else 0.0
     size_bytes = attempt.size_bytes
     progress = min(1.0, attempt.bytes_done / size_bytes) if size_bytes else 0.0
-    moves = now_s - attempt.progressed_s <= max(BACKUP_AFTER_S_MIN, expected_s)
-    if progress >= PROGRESS_MIN and moves:
+    advances = now_s - attempt.progressed_s <= max(BACKUP_AFTER_S_MIN, expected_s)
+    if progress >= PROGRESS_MIN and advances:
         left_s = elapsed_s * (1 - progress) / progress
     else:
         left_s = elapsed_s / 2

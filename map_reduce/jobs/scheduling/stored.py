@@ -1,4 +1,13 @@
-"""Defines the format in which the state of a job is stored in records."""
+"""Defines the format in which the state of a job is stored in records.
+
+The records' leases (``records/lease.py``) have these payloads. A *win* says which attempt's output
+counts for a task. Wins are written in **shards** of a fixed number of tasks. Shards stay small,
+because each change writes a whole shard. The number follows from the specification alone, so every
+reader of the ledger knows where to look.
+
+Until the job ends, its own record contains only what must not be decided twice: how the partitions
+were cut into reduce tasks. At the end it contains the outcome, and the shards are no longer needed.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +46,17 @@ WIN_BYTES = 200
 """The size of a win without its sizes and counters, with some reserve."""
 
 TROUBLES_BYTES_MAX = 32 << 10
-"""The limit for the strings in a shard's memory of failures."""
+"""The limit for the strings in a shard's failure histories."""
 
 ENDING_BYTES = 250
 """The size of an ending, without the input record at which it happened."""
 
 PARTS_BYTES_MAX = 96 << 10
 """Larger lists of a result's parts are stored in a block."""
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+STATUS_BYTES_MAX = 1 << 20
 
 
 class MapWin(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +93,7 @@ class FinalWin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ending(msgspec.Struct, frozen=True, array_like=True):
-    """How an attempt ended that failed through its own fault."""
+    """One attempt that failed through its own fault: where it ran, and the kind of error."""
 
     attempt: AttemptId
     node: Member
@@ -95,7 +108,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trouble(msgspec.Struct, frozen=True, array_like=True):
-    """What failed attempts have shown about a task: how they ended, and the input records that
+    """The failed attempts of a task: how they ended, and the input records that
     ended attempts and are now left out. ``first``: see MapWin."""
 
     phase: str
@@ -107,13 +120,17 @@ class Trouble(msgspec.Struct, frozen=True, array_like=True):
     @property
     def size_bytes(self) -> int:
         """The approximate size in a record."""
-        return sum(one.size_bytes for one in self.endings) + sum(map(suspect_bytes, self.known_bad))
+        return sum(ending.size_bytes for ending in self.endings) + sum(
+            map(suspect_bytes, self.known_bad)
+        )
 
 
 class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """The wins of neighbouring tasks; tasks without a win are missing. ``troubles`` has tasks with
-    failures, as far as they fit into ``TROUBLES_BYTES_MAX``. They save the next master from finding
-    out again."""
+    """The wins of neighbouring tasks; tasks without a win are missing.
+
+    ``troubles`` are the tasks' failure histories, as many as fit into
+    ``TROUBLES_BYTES_MAX``. They save the next master from finding out again.
+    """
 
     maps: tuple[MapWin, ...] = ()
     finals: tuple[FinalWin, ...] = ()
@@ -132,7 +149,7 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     """How a job has ended: ``progress.phase`` is done, failed or cancelled.
 
     For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. The
-    fields after the figures are for the job's history (``jobs/scheduling/tasks.py``).
+    fields after the figures are for the job's history (``jobs/history``).
     """
 
     progress: Progress
@@ -179,9 +196,6 @@ def suspect_bytes(suspect: Suspect) -> int:
     return sum(map(len, (suspect.cause, bad.where, bad.record, bad.error))) + 50
 
 
-T = TypeVar("T", bound=msgspec.Struct)
-
-
 def _decoded(payload: bytes, kind: type[T]) -> T:
     try:
         return msgpack_decoder(kind).decode(payload)
@@ -192,9 +206,6 @@ def _decoded(payload: bytes, kind: type[T]) -> T:
 def part_bytes(part: OutputPart) -> int:
     """The size of an output part in a message, with some reserve."""
     return 200 + len(part.inline)
-
-
-STATUS_BYTES_MAX = 1 << 20
 
 
 def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:

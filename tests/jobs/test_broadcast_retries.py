@@ -1,0 +1,47 @@
+"""A message to all nodes, such as the end of a job, also reaches busy ones."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from map_reduce.errors import ClusterError, NotListening, Unreachable
+from map_reduce.jobs.steps import TELL_TRIES, tell
+from map_reduce.messages import Done, EndJob
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.server.driver import ThreadDriver
+
+NODE = Member(Address("node", 1), 1)
+
+
+def silence() -> ClusterError:
+    error = Unreachable("no reply in time")
+    error.connected = True
+    return error
+
+
+@pytest.mark.parametrize(
+    ("answers", "asked"),
+    [
+        ([silence(), silence(), Done()], 3),
+        ([NotListening("it has ended"), Done()], 1),
+        ([Unreachable("no way there"), Done()], 1),
+        ([silence()] * (TELL_TRIES + 1), TELL_TRIES),
+    ],
+    ids=["busy for a while", "ended", "cut off", "silent for long"],
+)
+def test_a_message_to_a_busy_node_is_repeated(answers: list[object], asked: int) -> None:
+    left = [*answers]
+
+    def request(*_: object) -> object:
+        answer = left.pop(0)
+        if isinstance(answer, ClusterError):
+            raise answer
+        return answer
+
+    nothing: Any = None
+    driver = ThreadDriver(SimpleNamespace(request=request), nothing, nothing, nothing)
+    driver.finish(tell(NODE, EndJob("job", blocks=True)))
+    assert len(answers) - len(left) == asked

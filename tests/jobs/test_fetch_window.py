@@ -1,0 +1,109 @@
+"""The size of shuffle requests adapts to links of any speed, and to nodes that stall."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce.jobs.executor.fetch_window import (
+    BYTES_MAX,
+    BYTES_MIN,
+    IN_FLIGHT_MAX,
+    QUICK_S,
+    SLOW_S,
+    TIMEOUT_S,
+    FetchWindow,
+    timeout_s,
+)
+
+
+def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
+    """Ask over a link that so many nodes use in the same way; how many bytes each answer had, and
+    how many were under way."""
+    came = []
+    while len(came) < answers:
+        size, under_way = pace.bytes_max, pace.in_flight_max
+        seconds = latency_s + nodes * under_way * size / bytes_per_s
+        if seconds <= timeout_s(size):
+            pace.note_answer(size, seconds)
+            came.append((size, under_way))
+        else:
+            assert pace.failed(size), f"{bytes_per_s} bytes/s are taken for an unreachable node"
+    return came
+
+
+@given(st.integers(1, 1_000_000_000), st.integers(1, 64))
+def test_no_link_seems_dead_over_which_the_smallest_pieces_come_in_time(bytes_per_s, nodes):
+    if nodes * BYTES_MIN / bytes_per_s <= TIMEOUT_S:
+        over_a_link(FetchWindow(), bytes_per_s, nodes, 30)
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "nodes", "settled"),
+    [
+        (100_000_000, 2, (BYTES_MAX, IN_FLIGHT_MAX)),
+        (5_000_000, 1, (BYTES_MAX, IN_FLIGHT_MAX)),
+        (2_000_000, 1, (BYTES_MAX, 1)),
+        (500_000, 1, (256 << 10, 1)),
+        (500_000, 2, (128 << 10, 1)),
+        (500_000, 9, (BYTES_MIN, 1)),
+        (14_000, 2, (BYTES_MIN, 1)),  # as the module's text reckons
+        (60_000, 9, (BYTES_MIN, 1)),
+    ],
+)
+def test_the_fetch_window_settles_at_the_capacity_of_the_link(bytes_per_s, nodes, settled):
+    assert set(over_a_link(FetchWindow(), bytes_per_s, nodes, 30)[10:]) == {settled}
+
+
+@pytest.mark.parametrize("latency_s", [0.0, 0.005, 0.1])
+def test_a_fast_link_is_used_whole_after_a_few_answers(latency_s):
+    came = over_a_link(FetchWindow(), 1e9, 1, 6, latency_s)
+    assert came[0] == (BYTES_MIN, 1)
+    assert came[-1] == (BYTES_MAX, IN_FLIGHT_MAX)
+
+
+def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
+    pace = FetchWindow()
+    pace.note_answer(BYTES_MIN, 0.001)
+    assert pace.in_flight_max == IN_FLIGHT_MAX
+    pace.note_answer(1000, SLOW_S + 0.1)
+    assert pace.in_flight_max == 1
+    pace.note_answer(1000, QUICK_S)  # neither slow nor quick
+    assert pace.in_flight_max == 1
+    pace.note_answer(1000, 0.001)
+    assert pace.in_flight_max == IN_FLIGHT_MAX
+    pace.failed(1000)
+    assert pace.in_flight_max == 1
+
+
+def test_answers_that_were_slow_together_count_once():
+    pace = FetchWindow()
+    pace.note_answer(512 << 10, 0.01)
+    for _ in range(3):
+        pace.note_answer(BYTES_MAX, 2 * SLOW_S)
+    assert pace.bytes_max == BYTES_MAX // 2
+
+
+def test_quick_answers_to_small_requests_say_nothing_of_large_ones():
+    pace = FetchWindow()
+    for _ in range(10):
+        pace.note_answer(1000, 0.001)
+    assert pace.bytes_max == BYTES_MIN
+
+
+@given(st.integers(1, BYTES_MAX))
+def test_a_request_without_an_answer_is_repeated_once_and_smaller(length_bytes):
+    pace = FetchWindow()
+    assert pace.failed(length_bytes) == (length_bytes > BYTES_MIN)
+    assert pace.bytes_max == BYTES_MIN
+    assert not pace.failed(pace.bytes_max)
+
+
+@given(st.lists(st.tuples(st.integers(1, BYTES_MAX), st.floats(0, 20)), max_size=50))
+def test_sizes_stay_within_their_bounds(answers):
+    pace = FetchWindow()
+    for length_bytes, seconds in answers:
+        pace.note_answer(length_bytes, seconds)
+        assert BYTES_MIN <= pace.bytes_max <= BYTES_MAX
+        assert 1 <= pace.in_flight_max <= IN_FLIGHT_MAX

@@ -1,0 +1,175 @@
+"""State that several threads share is used only with its lock held.
+
+Nobody notices a lock that is not taken until two threads meet, which may take a year. So whole jobs
+are simulated, where one thread is all nodes, and what a lock guards checks that this one is held.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from guards import guard, guarded
+from simulated_ring import after, cut_off, masters_of, run_of
+
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.master import master as master_module
+from map_reduce.jobs.master import registry, watcher
+from map_reduce.jobs.master.job_watch import JobWatch
+from map_reduce.jobs.master.mailbox import Mailbox
+from map_reduce.jobs.master.master import JobMaster
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.watcher import Watcher
+from map_reduce.messages import (
+    AttemptId,
+    CheckFunctions,
+    CheckVerdict,
+    Done,
+    Functions,
+    GetJob,
+    ReleaseJob,
+    StopAttempt,
+)
+from map_reduce.testing.simulator.plan import draw_plan
+from simulation.jobs.work import carry_out
+
+
+class LockChecked:
+    """An object whose attributes are looked up with the lock held."""
+
+    def __init__(self, what: Any, lock: Any) -> None:
+        self.__dict__.update(_what=what, _lock=lock)
+
+    def __getattr__(self, name: str) -> Any:
+        assert self._lock.locked(), f"{name} without the lock"
+        return getattr(self._what, name)
+
+
+LOCKED_IN_MASTER = {
+    *("_name", "_journal", "_scheduler", "_writing", "_pending_batch", "_ending"),
+    *("_is_waiting", "_waiting_for", "_end_notice"),
+}
+"""The attributes of a master that its lock guards."""
+
+
+class GuardedMailbox(Mailbox[Any]):
+    """Its attributes change with its lock held."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        guard(self, self._lock, "_queue")
+        self._made = True
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        assert "_made" not in self.__dict__ or self._lock.locked(), f"{name} without the lock"
+        super().__setattr__(name, value)
+
+
+class GuardedMaster(JobMaster):
+    """Its attributes change with their lock held, and its progress is read with it."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._made = True
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if "_made" in self.__dict__ and name in LOCKED_IN_MASTER:
+            assert self._lock.locked(), f"{name} without the lock"
+        super().__setattr__(name, value)
+
+    def _progress(self) -> Any:
+        assert self._lock.locked(), "progress without the lock"
+        return super()._progress()
+
+
+@pytest.fixture
+def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The masters and attempts of all nodes that are simulated meanwhile."""
+    instances: list[Any] = []
+
+    def after(kind: type, then: Any) -> None:
+        original: Any = kind.__init__  # type: ignore[misc]
+
+        def init(self: Any, *args: Any, **settings: Any) -> None:
+            original(self, *args, **settings)
+            then(self)
+
+        monkeypatch.setattr(kind, "__init__", init)
+
+    def check_lock(self: Any) -> None:
+        self._state = self._reporter._state = LockChecked(self._state, self._lock)
+        guard(self._checker, self._checker._lock, "_checks")
+
+    def watch(self: Any) -> None:
+        guard(self, self._lock, "_jobs", "_endings")
+        GuardedWatch.lock = AnyLock([*getattr(GuardedWatch, "lock", ()), self._lock])
+
+    after(Attempts, check_lock)
+    after(Attempts, instances.append)
+    after(Watcher, watch)
+    after(Masters, lambda self: guard(self, self._lock, "_jobs", "_released"))
+    after(Masters, instances.append)
+    monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
+    monkeypatch.setattr(master_module, "Mailbox", GuardedMailbox)
+    monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
+    return instances
+
+
+class AnyLock(list[Any]):
+    """One of several locks: there is one thread, which holds that of the node that it is."""
+
+    def locked(self) -> bool:
+        return any(lock.locked() for lock in self)
+
+
+GuardedWatch = guarded(
+    JobWatch, "note_answer", "note_silence", "note_record", "note_other_master", "step"
+)
+
+
+def test_locks_are_taken(made: list[Any]) -> None:
+    for seed in range(20):
+        made.clear()
+        assert carry_out(draw_plan(seed, cancels=True)).violation is None
+        for instance in made:
+            if isinstance(instance, Masters):
+                ask_masters(instance)
+            else:
+                ask_attempts(instance)
+
+
+def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
+    run = run_of(60)
+    after(run, 1)
+    cut_off(run)
+    after(run, 8)
+    [first] = [instance for instance in made[:2] if isinstance(instance, Masters)]
+    assert first.lines()[0].waiting_for
+    run.network.heal()
+    after(run, 2)
+    assert "has taken over" in first.watcher.lines()[0].note
+    failed = run_of(partitions=0)
+    after(failed, 2)
+    [master] = masters_of(failed)
+    assert master.masters.lines()[0].progress.phase == "failed"
+
+
+def ask_masters(node: Masters) -> None:
+    """Make the rare calls, which come when the job is over."""
+    [job_id] = dict.keys(node.watcher._jobs)
+    node.of(job_id).status(GetJob(job_id))
+    node.watcher.status(GetJob(job_id))
+    assert len(node.lines()) + len(node.watcher.lines()) == 1
+    node.forget_expired()
+    node.release(ReleaseJob(job_id))
+    node.over(job_id, blocks=True)
+    assert node.lines() == node.watcher.lines() == ()
+    node.close()
+
+
+def ask_attempts(node: Attempts) -> None:
+    node.stop(StopAttempt(AttemptId("job", "map", 0, 0), 1))
+    assert isinstance(node.check(CheckFunctions("check", Functions(b"", None, b""))), Done)
+    assert node.verdict("check") == CheckVerdict(False, None)
+    assert not node.has_verdict("check")
+    node.close()

@@ -1,0 +1,263 @@
+"""The masters of a node, in a simulated ring."""
+
+from __future__ import annotations
+
+import logging
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from simulated_ring import after, cut_off, masters_of, run_of
+
+from map_reduce.errors import Unreachable
+from map_reduce.jobs.master.orders import Orders
+from map_reduce.jobs.scheduling.effects import Start, Stop
+from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
+from map_reduce.jobs.scheduling.stored import labels
+from map_reduce.jobs.steps import Crew, bits_of
+from map_reduce.messages import (
+    OVER,
+    AdoptJob,
+    AttemptId,
+    Busy,
+    CheckWork,
+    Done,
+    Functions,
+    GetJob,
+    JobStatus,
+    No,
+    Queued,
+    ReleaseJob,
+    StopAttempt,
+    TaskRules,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.records.lease import Lease
+from map_reduce.testing.simulator.node import RESULT_TTL_S
+from map_reduce.testing.simulator.world import SECOND_US
+
+NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
+
+
+@pytest.mark.parametrize("ttl_s", [0.0, 60.0])
+def test_results_are_kept_for_their_time_and_no_longer(ttl_s: float) -> None:
+    run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
+    after(run, 20)
+    [master] = masters_of(run)
+    run.world.now_us += int((ttl_s or RESULT_TTL_S) * SECOND_US) - 30 * SECOND_US
+    after(run, 1)
+    assert masters_of(run) == [master]
+    run.world.now_us += 30 * SECOND_US
+    after(run, 1)
+    assert masters_of(run) == []
+    assert all(node.masters.watcher.lines() == () for node in run.nodes)
+
+
+@pytest.mark.parametrize(("released", "messages"), [(True, [True]), (False, [False])])
+def test_nodes_get_one_message_about_a_job_that_is_released_at_its_end(
+    released: bool, messages: list[bool]
+) -> None:
+    run = run_of()
+    master, other = run.nodes[:2]
+    job_id = run.cluster.spec.job_id
+    received: list[bool] = []
+    other.jobs.end = lambda job_id, blocks: received.append(blocks)  # type: ignore[method-assign]
+    while not master.masters.has_news(GetJob(job_id, begun=True)):
+        after(run, 0.01)
+    if released:
+        master.masters.release(ReleaseJob(job_id))
+    after(run, 1)
+    assert received == messages
+
+
+def test_the_end_of_a_job_is_announced_even_if_its_master_must_forget_it() -> None:
+    run = run_of()
+    master, other = run.nodes[:2]
+    job_id = run.cluster.spec.job_id
+    received: list[str] = []
+    other.jobs.end = lambda job_id, blocks: received.append(job_id)  # type: ignore[method-assign]
+    while not master.masters.has_news(GetJob(job_id, begun=True)):
+        after(run, 0.01)
+    master.masters.over(job_id, blocks=True)
+    after(run, 1)
+    assert received == [job_id]
+
+
+def test_the_first_tasks_are_given_out_at_once() -> None:
+    run = run_of()
+    run.nodes[0].masters.tick = lambda: None  # type: ignore[method-assign]
+    after(run, 0.5)
+    assert len(run.cluster.runs) == 4
+
+
+def test_there_is_news_of_a_job_when_it_begins_and_when_it_ends() -> None:
+    run = run_of()
+    masters, job_id = run.nodes[0].masters, run.cluster.spec.job_id
+    assert not masters.has_news(GetJob(job_id))
+    after(run, 0.5)
+    assert masters.has_news(GetJob(job_id))
+    assert not masters.has_news(GetJob(job_id, begun=True))
+    after(run, 20)
+    assert masters.has_news(GetJob(job_id, begun=True))
+    assert masters.has_news(GetJob("another"))
+
+
+def test_the_master_of_a_released_job_ends_at_once() -> None:
+    run = run_of(100)
+    after(run, 1)
+    masters = run.nodes[0].masters
+    masters.over(run.cluster.spec.job_id, blocks=True)
+    after(run, 0.1)
+    assert masters._around.leases._masters == 0
+
+
+def test_records_that_a_long_job_will_need_are_written_at_its_beginning() -> None:
+    run = run_of(1000)
+    after(run, 3)
+    spec = run.cluster.spec
+    wanted = len([*labels(len(spec.splits), spec.partitions, spec.partitions)])
+    records = [one for one in run.nodes[0]._acceptor.all_held() if one.state is not None]
+    assert len(records) == 1 + wanted > 5
+
+
+def test_a_master_that_was_replaced_steps_down() -> None:
+    run = run_of(60, submitted_at_s=time.time() - 91)
+    after(run, 1)
+    first = run.nodes[0]
+    assert first.masters.lines()[0].progress.elapsed_s < 2
+    first.paused_until_us = run.world.now_us + 6 * SECOND_US
+    after(run, 8)
+    [second] = masters_of(run)
+    assert second is not first
+    assert first.masters.epoch_of(run.cluster.spec.job_id) in (0, OVER)
+    [line] = first.masters.watcher.lines()
+    assert "has taken over" in line.note
+    assert second.masters.lines()[0].progress.elapsed_s > 91, "since the job was submitted"
+
+
+def test_a_node_that_leaves_hands_its_jobs_over() -> None:
+    run = run_of(60)
+    after(run, 1)
+    first, second = run.nodes[:2]
+    driver = first.masters._around.driver
+    driver.finish = lambda steps: driver.start(Crew.WRITERS, steps)  # type: ignore[method-assign]
+    [job] = first.masters._jobs.values()
+    job.drop()
+    after(run, 0.1)
+    masters = []
+    for _ in range(2):
+        state = second._acceptor.held(job.job_id).state
+        assert state is not None
+        masters.append(Lease.decode(state.value).master)
+        job.close()
+        after(run, 0.1)
+    assert masters == [first.member, None]
+
+
+def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO)
+    run = run_of(60)
+    after(run, 1)
+    cut_off(run)
+    after(run, 3)
+    status = run.nodes[0].handle(GetJob(run.cluster.spec.job_id), None)
+    assert isinstance(status, JobStatus)
+    assert {address.port for address in status.waiting_for} <= {1, 2, 3}
+    assert status.waiting_for
+    after(run, 10)
+    assert caplog.text.count("waits for its record") == 1
+    run.network.heal()
+    after(run, 30)
+    assert {node.masters.epoch_of(run.cluster.spec.job_id) for node in run.nodes} == {OVER}
+
+
+def test_a_job_that_no_master_could_run_fails_with_a_reason() -> None:
+    run = run_of(partitions=0)
+    after(run, 2)
+    status = run.nodes[0].handle(GetJob(run.cluster.spec.job_id), None)
+    assert isinstance(status, JobStatus)
+    assert (status.progress.phase, status.master) == ("failed", run.nodes[0].member)
+    assert status.failure is not None
+    assert "partitions" in status.failure.message
+    assert run.cluster.takeovers == 0
+
+
+def test_a_master_gives_out_no_task_of_a_job_that_was_cancelled_before_it() -> None:
+    run = run_of(60)
+    after(run, 1)
+    first, second = run.nodes[:2]
+    job_id = run.cluster.spec.job_id
+    run.gone_s[first.number] = run.world.now_s()
+    first.up = False
+    second.masters.cancel(job_id)
+    after(run, 20)
+    assert run.cluster.takeovers == 1
+    assert {begun.attempt.epoch for begun in run.cluster.runs} == {1}
+    assert all(node.masters.epoch_of(job_id) == OVER for node in run.nodes if node.up)
+
+
+def test_for_a_new_master_only_the_outputs_of_listed_nodes_count() -> None:
+    run = run_of(60)
+    after(run, 4)
+    received: list[AdoptJob] = []
+    for node in run.nodes:
+
+        def adopt(message: AdoptJob, original: Any = node.jobs._answers[AdoptJob]) -> Any:
+            received.append(message)
+            return original(message)
+
+        node.jobs._answers[AdoptJob] = adopt
+    for node in run.nodes[:2]:
+        run.gone_s[node.number] = run.world.now_s()
+        node.up = False
+    while len(received) < 3:
+        after(run, 1)
+    here = bits_of(output.task for message in received for output in message.outputs)
+    assert here
+    assert {message.committed_maps for message in received} == {here}
+
+
+@pytest.mark.parametrize("was_sent", [True, False])
+def test_a_stop_order_follows_a_start_order_that_was_sent(was_sent: bool) -> None:
+    sent: list[Any] = []
+    post: Any = SimpleNamespace(
+        withdraw=lambda node, attempt: not was_sent,
+        put=lambda node, key, order, answered: sent.append((node, order)),
+    )
+    spec: Any = SimpleNamespace(rules=TaskRules())
+    Orders(post, Address("me", 1), spec, 3, 60.0, sent.append).stop(Stop(NODE, ATTEMPT))
+    assert sent == ([(NODE.address, StopAttempt(ATTEMPT, 3))] if was_sent else [])
+
+
+@pytest.mark.parametrize(
+    ("answer", "event"),
+    [
+        (Done(), AttemptTaken(ATTEMPT, NODE)),
+        (Queued(), AttemptTaken(ATTEMPT, NODE, behind_others=True)),
+        (Busy(), AttemptRefused(ATTEMPT, NODE, busy=True)),
+        (No("ends"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="n:1 refused it: ends")),
+        (Unreachable("silent"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="silent")),
+    ],
+)
+def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> None:
+    received: list[Any] = []
+    post: Any = SimpleNamespace(put=lambda node, key, order, answered: answered(answer))
+    spec: Any = SimpleNamespace(rules=TaskRules(), functions=Functions(b"", None, b""))
+    orders = Orders(post, Address("me", 1), spec, 3, 60.0, received.append)
+    orders.start(Start(NODE, ATTEMPT, CheckWork(), careful=False))
+    assert received == [event]
+
+
+def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
+    run = run_of(1000)
+    after(run, 1)
+    cut_off(run)
+    after(run, 10)
+    first, job_id = run.nodes[0], run.cluster.spec.job_id
+    assert first.masters.lines()
+    first.masters.release(ReleaseJob(job_id))
+    after(run, 5)
+    assert first.masters.lines() == ()

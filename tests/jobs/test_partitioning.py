@@ -1,0 +1,125 @@
+"""How a job's input becomes map tasks, and its partitions become reduce tasks."""
+
+from itertools import combinations, pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from scheduling_fakes import items, job
+
+from map_reduce.errors import ProtocolError
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.partitioning import (
+    CELLS_MAX,
+    PARTITIONS_MAX,
+    REDUCE_TASK_BYTES_MAX,
+    REDUCE_TASK_BYTES_MIN,
+    check_cut,
+    group_partitions,
+    partitions_for,
+    reduce_tasks_max,
+)
+
+MIB = 1 << 20
+GIB = 1 << 30
+
+sizes_drawn = st.lists(st.one_of(st.just(0), st.integers(0, 9), st.integers(0, 10**9)), max_size=40)
+
+
+def test_the_first_tasks_of_a_job_are_those_of_the_first_splits():
+    ledger = Ledger()
+    ledger.cut(job(items(0), items(10), items(20)))
+    firsts = {
+        (first, last): [task.index for task in ledger.map_tasks(first, last)]
+        for first, last in [(0, None), (0, 2), (1, None), (1, 2)]
+    }
+    assert firsts == {(0, None): [0, 1, 2], (0, 2): [0, 1], (1, None): [1, 2], (1, 2): [1]}
+
+
+def test_partitions_outnumber_the_slots_and_grow_with_the_input():
+    small, large = partitions_for(10, 4, MIB), partitions_for(1000, 4, 10 * GIB)
+    assert 4 * 4 <= small < large <= PARTITIONS_MAX
+
+
+@given(st.integers(2, 10**6), st.integers(1, 10**5), st.integers(0, 1 << 50))
+def test_partitions_are_bounded(splits, slots, input_bytes):
+    partitions = partitions_for(splits, slots, input_bytes)
+    assert 1 <= partitions <= PARTITIONS_MAX
+    assert partitions * splits <= CELLS_MAX
+
+
+@given(st.integers(0, 1 << 30), st.integers(1, 10**5), st.integers(0, 1 << 50))
+def test_a_cut_made_by_a_client_is_accepted(splits, slots, input_bytes):
+    check_cut(splits, partitions_for(splits, slots, input_bytes))
+
+
+@pytest.mark.parametrize(
+    ("splits", "partitions"),
+    [(2, 0), (2, -1), (1, PARTITIONS_MAX + 1), (2, 1 << 40), (CELLS_MAX, 2)],
+)
+def test_a_cut_with_too_many_partitions_or_none_is_refused(splits, partitions):
+    with pytest.raises(ProtocolError, match="partitions"):
+        check_cut(splits, partitions)
+
+
+def test_few_bytes_are_one_reduce_task_whatever_the_slots():
+    assert reduce_tasks_max(1000, 500) == 1
+
+
+def test_reduce_tasks_are_a_few_for_each_slot():
+    assert [reduce_tasks_max(mib << 20, 4) for mib in (16, 95, 96, 128, 1024)] == [8, 8, 12, 16, 16]
+
+
+def test_many_map_outputs_do_not_get_more_reduce_tasks():
+    assert [reduce_tasks_max(GIB, 4, maps) for maps in (256, 257, 10_000)] == [16, 12, 8]
+
+
+def test_the_reduce_can_be_planned_while_no_node_has_a_slot():
+    assert reduce_tasks_max(GIB, 0) == GIB // REDUCE_TASK_BYTES_MAX
+
+
+def test_no_slot_waits_for_the_second_task_of_another():
+    counts = [reduce_tasks_max(tasks * REDUCE_TASK_BYTES_MIN, 4) for tasks in range(1, 10)]
+    assert counts == [1, 2, 3, 4, 4, 4, 4, 8, 8]
+
+
+def test_no_reduce_task_is_huge_only_because_slots_are_few():
+    assert reduce_tasks_max(100 * GIB, 1) == 100 * GIB // REDUCE_TASK_BYTES_MAX
+
+
+@given(sizes_drawn, st.integers(1, 12))
+def test_ranges_follow_one_another_and_leave_nothing_out(sizes, tasks_max):
+    ranges = group_partitions(sizes, tasks_max)
+    if not any(sizes):
+        assert ranges == ()
+        return
+    assert len(ranges) <= tasks_max
+    assert ranges[0][0] == 0
+    assert ranges[-1][1] == len(sizes)
+    assert all(end == start for (_, end), (start, _) in pairwise(ranges))
+    assert all(any(sizes[first:last]) for first, last in ranges)
+
+
+@given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.integers(1, 9))
+def test_no_other_cut_has_a_smaller_largest_range(sizes, tasks_max):
+    """Against every way to cut; a range with a single partition that has bytes can't be cut."""
+
+    def cost(cuts):
+        ends = zip((0, *cuts), (*cuts, len(sizes)), strict=True)
+        pieces = [sizes[first:last] for first, last in ends]
+        return max((sum(p) for p in pieces if sum(map(bool, p)) > 1), default=0)
+
+    ranges = group_partitions(sizes, tasks_max)
+    if not ranges:
+        return
+    best = min(
+        cost(cuts)
+        for count in range(min(tasks_max, len(sizes)))
+        for cuts in combinations(range(1, len(sizes)), count)
+    )
+    assert cost([first for first, _ in ranges[1:]]) == best
+
+
+def test_a_hot_partition_stands_alone_and_the_rest_is_even():
+    sizes = [10] * 8 + [1000] + [10] * 8
+    assert group_partitions(sizes, 5) == ((0, 4), (4, 8), (8, 9), (9, 13), (13, 17))

@@ -1,0 +1,398 @@
+"""Failed attempts: when a task is repeated, when a record is skipped, and when the job fails."""
+
+import msgspec
+import pytest
+from scheduling_fakes import (
+    FakeCluster,
+    died,
+    failed_at,
+    items,
+    job,
+    member,
+    raised,
+    scheduler_of,
+    sizes_of,
+)
+
+from map_reduce.jobs.scheduling.events import AttemptRefused
+from map_reduce.jobs.scheduling.retries import KNOWN_BAD_MAX
+from map_reduce.messages import (
+    AttemptEnded,
+    BadRecord,
+    Counts,
+    Failed,
+    Failure,
+    GivenBack,
+    MapOutput,
+    OutputPart,
+    ReduceOutput,
+    Rest,
+    Skipping,
+    Tally,
+    TaskRules,
+)
+
+A, B, C = member(1), member(2), member(3)
+ANY = TaskRules(skips=True, skips_share_max=1.0)
+
+
+def cluster_of(splits=3, rules=None, nodes=(A, B, C), **settings):
+    spec = msgspec.structs.replace(job(*map(items, range(splits))), rules=rules or TaskRules())
+    cluster = FakeCluster(scheduler_of(spec, **settings))
+    cluster.join(*nodes)
+    cluster.take_all()
+    return cluster
+
+
+def fail(cluster, outcome, task=0, phase="map"):
+    cluster.end_one(phase, task, outcome)
+    cluster.take_all()
+
+
+def starts_of(cluster, task=0, phase="map"):
+    return [s for s in cluster.all_starts if (s.attempt.phase, s.attempt.task) == (phase, task)]
+
+
+def failure_of(cluster):
+    assert cluster.ending.failure, cluster.ending
+    return cluster.ending.failure
+
+
+def timeout(suspect=None):
+    return Failed(Failure("TaskTimeoutError", "too long"), retry=True, suspect=suspect)
+
+
+def test_an_exception_is_tried_again_once_elsewhere_with_tracing():
+    cluster = cluster_of()
+    fail(cluster, failed_at("map", 7))
+    first, second = starts_of(cluster)
+    assert first.node != second.node
+    assert (first.careful, second.careful) == (False, True)
+    assert second.skipping is None
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_the_same_exception_at_the_same_record_fails_the_job():
+    cluster = cluster_of(attempts_max=10)
+    fail(cluster, failed_at("map", 7))
+    first = starts_of(cluster)[0]
+    fail(cluster, failed_at("map", 7))
+    failure = failure_of(cluster)
+    assert failure.kind == "MapError"
+    assert failure.message.splitlines() == [
+        "at record 7: ValueError",
+        f"The same has happened in attempt 1 on {first.node}, so it was not tried again.",
+    ]
+
+
+@pytest.mark.parametrize(
+    "other", [failed_at("map", 8), failed_at("map", 7, "KeyError"), failed_at("reduce", 7), died()]
+)
+def test_different_failures_are_retried_up_to_the_limit(other):
+    cluster = cluster_of(attempts_max=3)
+    fail(cluster, failed_at("map", 7))
+    fail(cluster, other)
+    assert cluster.ending is None
+    fail(cluster, failed_at("map", 9))
+    assert "the last of 3 failed attempts" in failure_of(cluster).message
+
+
+def test_temporary_failures_at_one_record_are_retried_up_to_the_limit():
+    cluster = cluster_of(attempts_max=3)
+    fail(cluster, failed_at("map", 7, ""))
+    fail(cluster, failed_at("map", 7, ""))
+    assert cluster.ending is None
+    fail(cluster, failed_at("map", 7, ""))
+    assert "the last of 3 failed attempts" in failure_of(cluster).message
+
+
+def test_out_of_time_is_tried_once_more():
+    cluster = cluster_of(attempts_max=10)
+    fail(cluster, timeout())
+    assert cluster.ending is None
+    fail(cluster, timeout())
+    assert "The same has happened in attempt 1" in failure_of(cluster).message
+
+
+def test_a_failure_that_is_certain_to_recur_ends_the_job_at_once():
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, raised())
+    assert failure_of(cluster).message == "map raised ValueError"
+
+
+def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt():
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, died())
+    killer = failed_at("map", 7, "WorkerDiedError", sure=True)
+    fail(cluster, killer)
+    last = starts_of(cluster)[-1]
+    assert last.careful
+    assert last.skipping == Skipping(-1, (killer.suspect,), has_other_nodes=True)
+    cluster.settle()
+    cluster.check_result()
+    tally = cluster.scheduler.ledger.tally.shown()
+    assert (tally.records_skipped, tally.skipped) == (1, (killer.suspect.bad,))
+
+
+def test_each_of_many_killers_costs_one_attempt():
+    cluster = cluster_of(rules=ANY, attempts_max=2)
+    fail(cluster, died())
+    for position in range(50):
+        fail(cluster, failed_at("map", position, "WorkerDiedError", sure=True))
+    assert len(starts_of(cluster)) == 52
+    cluster.settle()
+    assert cluster.scheduler.ledger.tally.records_skipped == 50
+
+
+def test_too_many_killers_of_one_task_are_enough():
+    cluster = cluster_of(rules=ANY)
+    for position in range(KNOWN_BAD_MAX):
+        fail(cluster, failed_at("map", position, sure=True))
+    assert cluster.ending is None
+    fail(cluster, failed_at("map", KNOWN_BAD_MAX, sure=True))
+    assert "101 records of one task have each made an attempt fail" in failure_of(cluster).message
+
+
+@pytest.mark.parametrize("cause", ["", "WorkerDiedError"])
+def test_a_record_that_may_be_innocent_is_left_out_the_second_time(cause):
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, failed_at("map", 7, cause))
+    assert starts_of(cluster)[-1].skipping == Skipping(has_other_nodes=True)
+    fail(cluster, failed_at("map", 7, cause))
+    assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [7]
+
+
+def test_a_record_that_ends_an_attempt_and_its_backup_counts_once():
+    cluster = cluster_of(splits=1, rules=TaskRules(True, 1), timeout_s=10.0)
+    for _ in range(6):
+        cluster.tick(1.0)
+    cluster.take_all()
+    assert len(starts_of(cluster, phase="map")) == 2
+    for _ in range(2):
+        cluster.end_one("map", 0, failed_at("map", 3, sure=True))
+    cluster.take_all()
+    assert cluster.ending is None
+    assert [known.position for known in cluster.all_starts[-1].skipping.known] == [3]
+    cluster.settle()
+    assert cluster.scheduler.ledger.tally.records_skipped == 1
+
+
+def test_failures_are_forgotten_once_a_record_is_found():
+    cluster = cluster_of(rules=ANY, attempts_max=3)
+    for position in range(10):
+        fail(cluster, failed_at("map", position, ""))
+        fail(cluster, failed_at("map", position, ""))
+    assert cluster.ending is None
+    cluster.settle()
+    assert cluster.scheduler.ledger.tally.records_skipped == 10
+
+
+def test_failures_at_no_record_are_bounded_as_ever():
+    cluster = cluster_of(rules=ANY, attempts_max=3)
+    for _ in range(3):
+        fail(cluster, died())
+    assert failure_of(cluster).kind == "WorkerDiedError"
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, failed_at("combine", -1))
+    fail(cluster, failed_at("combine", -1))
+    assert "The same has happened" in failure_of(cluster).message
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, timeout())
+    fail(cluster, timeout())
+    assert failure_of(cluster).kind == "TaskTimeoutError"
+
+
+def test_a_record_that_takes_too_long_is_left_out():
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, timeout())
+    fail(cluster, timeout(failed_at("map", 3, sure=True).suspect))
+    assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [3]
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_failures_before_a_division_do_not_count_against_the_rest():
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A,), attempts_max=2)
+    fail(cluster, failed_at("map", 7, "WorkerDiedError"))
+    attempt = cluster.all_starts[-1].attempt
+    cluster.feed(GivenBack(attempt, 1, A, Rest(9, 10, 90, 0.0001, 0.0)))
+    cluster.take_all()
+    rest = cluster.all_starts[-1].attempt
+    assert rest.first == 9
+    cluster.feed(AttemptEnded(rest, 1, A, failed_at("map", 9, "WorkerDiedError")))
+    assert cluster.ending is None
+
+
+MANY = tuple(map(member, range(1, 8)))
+NO_PACKAGE = Failed(Failure("MapError", "no module 'rare'"), retry=True, is_local=True)
+
+
+def doubts(*records, is_local=True):
+    return Failed(Failure("MapError", "no file"), True, is_local=is_local, doubtful=records)
+
+
+def confirmed_in(cluster):
+    return [start.skipping.confirmed for start in starts_of(cluster)]
+
+
+@pytest.mark.parametrize("rules", [None, ANY])
+def test_a_task_reaches_the_only_node_that_can_run_it(rules):
+    cluster = cluster_of(rules=rules, nodes=MANY)
+    for _ in MANY[1:]:
+        fail(cluster, NO_PACKAGE)
+    assert {start.node for start in starts_of(cluster)} == set(MANY)
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_the_job_fails_and_names_the_nodes_if_none_can_run_a_task():
+    cluster = cluster_of(rules=ANY)
+    for _ in range(5):
+        fail(cluster, NO_PACKAGE)
+    lines = failure_of(cluster).message.splitlines()
+    assert lines[0] == "no module 'rare'"
+    assert lines[-1].endswith(f"could run it: {A.address}, {B.address}, {C.address}.")
+
+
+@pytest.mark.parametrize("outcome", [NO_PACKAGE, doubts(1)])
+def test_a_task_waits_for_a_busy_node_that_has_not_tried_it(outcome):
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A, B))
+    cluster.end_one("map", 0, outcome)
+    second = cluster.starts.pop()
+    cluster.feed(AttemptRefused(second.attempt, second.node, busy=True))
+    assert not cluster.starts
+    cluster.tick()
+    assert [start.node for start in cluster.starts] == [second.node]
+
+
+def test_only_records_that_fail_on_every_node_can_be_left_out():
+    cluster = cluster_of(rules=ANY)
+    fail(cluster, doubts(1, 2, 3))
+    fail(cluster, doubts(2, 3, 4))
+    fail(cluster, doubts(1, 3))
+    assert len({start.node for start in starts_of(cluster)[:3]}) == 3
+    assert confirmed_in(cluster) == [(), (), (2, 3), (3,)]
+
+
+def test_a_record_that_crashes_only_one_node_is_not_left_out():
+    cluster = cluster_of(rules=ANY)
+    for position in (8, 8, 2):
+        crash = failed_at("map", position, "WorkerDiedError", sure=True)
+        fail(cluster, msgspec.structs.replace(crash, is_local=True))
+    known = [[one.position for one in start.skipping.known] for start in starts_of(cluster)]
+    assert known == [[], [], [], [8]]
+
+
+def test_two_nodes_confirm_the_answers_of_a_server():
+    cluster = cluster_of(rules=ANY, nodes=MANY)
+    fail(cluster, doubts(5, 6, is_local=False))
+    assert confirmed_in(cluster) == [(), (5, 6)]
+
+
+def test_a_node_without_the_package_does_not_delay_confirmation():
+    cluster = cluster_of(rules=ANY, nodes=(A, B))
+    fail(cluster, doubts(5))
+    fail(cluster, NO_PACKAGE)
+    first, _, last = starts_of(cluster)
+    assert (last.node, last.skipping.confirmed) == (first.node, (5,))
+
+
+def test_the_job_fails_if_each_node_lacks_other_files():
+    cluster = cluster_of(rules=ANY, nodes=(A, B))
+    for _ in range(6):
+        fail(cluster, doubts(starts_of(cluster)[-1].node.address.port))
+    assert failure_of(cluster).message.startswith("no file")
+
+
+def test_records_that_were_given_back_are_not_covered_by_the_evidence():
+    cluster = cluster_of(splits=1, rules=ANY, nodes=(A,))
+    fail(cluster, msgspec.structs.replace(doubts(1), rest=Rest(5, 10, 50, 0.0001, 0.0)))
+    again = {start.attempt.first: start.skipping.confirmed for start in starts_of(cluster)[1:]}
+    assert again == {0: (1,), 5: ()}
+
+
+def bad(count, first=0):
+    return tuple(BadRecord(f"record {n}", "", "ValueError") for n in range(first, first + count))
+
+
+def end_map(cluster, task, skipped):
+    partitions = cluster.scheduler.ledger.partitions
+    tally = Tally(records_skipped=skipped, skipped=bad(skipped, 100 * task))
+    output = MapOutput(f"{task}-0", sizes_of(task, partitions), Counts(10), tally)
+    cluster.end_one("map", task, output)
+    cluster.take_all()
+
+
+def test_attempts_get_how_many_may_still_be_left_out():
+    cluster = cluster_of(splits=8, rules=TaskRules(True, 5), nodes=(A,))
+    assert {start.skipping for start in cluster.all_starts} == {Skipping(5)}
+    end_map(cluster, 0, 3)
+    assert cluster.all_starts[-1].skipping == Skipping(2)
+    none = cluster_of(splits=1, rules=TaskRules(True, 0), nodes=(A,))
+    assert none.all_starts[0].skipping == Skipping(0)
+
+
+def test_up_to_so_many_in_all_tasks():
+    for second, ends in ((2, False), (3, True)):
+        cluster = cluster_of(rules=TaskRules(True, 5))
+        end_map(cluster, 0, 3)
+        end_map(cluster, 1, second)
+        assert (cluster.ending is not None) == ends
+    assert failure_of(cluster).kind == "BadRecordsError"
+    assert failure_of(cluster).message.splitlines() == [
+        "6 records and keys cannot be processed, and at most 5 may be left out (on_bad_record). "
+        "The first ones:",
+        *(f"  record {n}: ValueError" for n in (0, 1, 2, 100, 101)),
+    ]
+
+
+def test_killers_count_too():
+    cluster = cluster_of(rules=TaskRules(True, 3))
+    end_map(cluster, 1, 2)
+    fail(cluster, failed_at("map", 7, sure=True))
+    assert cluster.ending is None
+    fail(cluster, failed_at("map", 8, sure=True))
+    assert "4 records and keys cannot" in failure_of(cluster).message
+    assert "record 8: '8'" not in failure_of(cluster).message.splitlines()[0]
+    assert "  record 7: 7: ValueError" in failure_of(cluster).message.splitlines()
+
+
+def test_an_attempt_that_leaves_out_too_much_also_names_the_skips_of_other_tasks():
+    cluster = cluster_of(rules=TaskRules(True, 3))
+    end_map(cluster, 1, 1)
+    fail(cluster, Failed(Failure("BadRecordsError", "more than may be"), retry=False))
+    message = failure_of(cluster).message
+    assert message.startswith("more than may be\nOther tasks had already left out")
+    assert "  record 100: ValueError" in message
+
+
+def test_the_skipped_share_is_checked_when_all_is_mapped():
+    for skipped, ends in ((3, False), (4, True)):  # of 30
+        cluster = cluster_of(rules=TaskRules(True, -1, 0.1))
+        end_map(cluster, 0, skipped)
+        assert cluster.ending is None
+        end_map(cluster, 1, 0)
+        end_map(cluster, 2, 0)
+        assert (cluster.ending is not None) == ends
+    assert "4 of 30 records (13.3 %) cannot be processed, and at most 10 % may be left out" in (
+        failure_of(cluster).message
+    )
+
+
+def test_the_skipped_share_of_keys_is_checked_at_the_end():
+    for skipped, fails in ((1, False), (2, True)):
+        cluster = cluster_of(splits=1, rules=TaskRules(True, -1, 0.1))
+        output = ReduceOutput(OutputPart(10 - skipped, b"", None), Counts(5), Tally((), 0, skipped))
+        cluster.end_one("map", 0, output)
+        assert (cluster.ending.failure is not None) == fails
+
+
+def test_records_skipped_in_a_lost_output_do_not_count():
+    cluster = cluster_of(rules=TaskRules(True, 3), nodes=(A, B))
+    end_map(cluster, 0, 2)
+    cluster.crash(starts_of(cluster)[0].node)
+    cluster.take_all()
+    end_map(cluster, 0, 3)
+    assert cluster.ending is None
+    assert cluster.scheduler.ledger.tally.records_skipped == 3
