@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.client.cluster.ring_report import RingReport, report_of_ring, report_text
+from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_report import RingReport, report_of_ring
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import credentials

@@ -19,7 +19,7 @@ from typing import Any
 import points
 from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
 from map_reduce.cli.status import status_text
-from map_reduce.client.cluster.ring_report import report_text
+from map_reduce.client.cluster.ring_formatting import report_text
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError
 from map_reduce.messages import names

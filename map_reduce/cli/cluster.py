@@ -240,14 +240,14 @@ def _use(options: argparse.Namespace) -> int:
 
 
 def _stop(options: argparse.Namespace) -> int:
-    from map_reduce.client.cluster.status import stop_cluster
+    from map_reduce.client.cluster.stop import stop_cluster
 
     print(stop_cluster(options.address, options.certs_folder))
     return 0
 
 
 def _dashboard(options: argparse.Namespace) -> int:
-    from map_reduce.client.dashboard.sources import serve
+    from map_reduce.client.dashboard.serving import serve
 
     return serve(
         options.address,

@@ -16,7 +16,8 @@ from typing import NamedTuple
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
 from map_reduce.cli.status import LITTLE_SAFETY
-from map_reduce.client.cluster.ring_report import STATUSES, RingReport, findings_of, ring_report
+from map_reduce.client.cluster.findings import STATUSES, findings_of
+from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.bootstrap import own_host

@@ -15,16 +15,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.cluster.ring_report import (
-    STATUSES,
-    Finding,
-    findings_of,
-    report_fields,
-    report_text,
-    ring_report,
-    told,
-)
-from map_reduce.client.cluster.status import open_cluster, tell_as_node
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.findings import STATUSES, Finding, findings_of, told
+from map_reduce.client.cluster.ring_formatting import report_fields, report_text
+from map_reduce.client.cluster.ring_report import ring_report
+from map_reduce.client.cluster.stop import tell_as_node
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
 from map_reduce.messages import (
     AcceptNodes,

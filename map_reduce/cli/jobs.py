@@ -14,9 +14,10 @@ from typing import Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.flags import EXIT_FAILED, add_access, add_job, add_results
-from map_reduce.client.cluster.jobs import find_job, printable, short
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.jobs import find_job
 from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.cluster.status import missed, open_cluster
+from map_reduce.client.formatting import missed, printable, short
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import (
@@ -77,7 +78,7 @@ def add_jobs(commands: Any) -> None:
 
 
 def _jobs(options: argparse.Namespace) -> int:
-    from map_reduce.client.history.records import jobs_text
+    from map_reduce.client.history.listing import jobs_text
 
     text = jobs_text(
         options.address,

@@ -12,7 +12,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, TextIO
 
-from map_reduce.client.cluster.jobs import short
+from map_reduce.client.formatting import short
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.fetch import ResultPairs

@@ -157,7 +157,7 @@ def _run(options: argparse.Namespace) -> int:
         write_beginning,
         write_next_steps,
     )
-    from map_reduce.client.inputs.kinds import FLAGS_OF_INPUTS, files_of
+    from map_reduce.client.inputs.flags import FLAGS_OF_INPUTS, files_of
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.job import Options
     from map_reduce.session.cluster import flags_for

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from map_reduce.client.cluster.status import ClusterStatus, column_of, missed, phase_text
+from map_reduce.client.cluster.status import ClusterStatus
+from map_reduce.client.formatting import column_of, missed, phase_text
 from map_reduce.messages import (
     JobLine,
     NodeStatus,

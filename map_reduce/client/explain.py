@@ -1,5 +1,9 @@
-"""Describe how a job is cut and how evenly: estimated from a sample before it runs, measured
-after."""
+"""Describes the cost of a job, for people and for programs.
+
+:class:`JobReport` is the summary that is shown when a job ends. :class:`Explanation` has the
+details: how the job is split, and how evenly. It is estimated from a sample before the job runs,
+or measured afterwards.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,11 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.client.formatting import size_text, time_text
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.jobs.scheduling.ledger import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
-
-# ----------------------------------------------------------------------
-# The cost of a job, for people and for programs: the last line that is shown, and its figures.
-
 
 WATCHED_S_MIN = 0.5
 """Less than ten samples of the workers: no share is shown, because it would be a guess."""
@@ -119,27 +120,14 @@ def user_code_share(figures: Figures) -> float | None:
     return figures.in_user_code_s / figures.watched_s
 
 
-def size_text(size_bytes: float) -> str:
-    """Return a size with three digits and a decimal unit."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if size_bytes < 999.5:
-            return f"{size_bytes:.3g} {unit}"
-        size_bytes /= 1000
-    return f"{size_bytes:,.3g} TB"
-
-
-def time_text(time_s: float) -> str:
-    """Return milliseconds below one second, whole seconds from 100 s on."""
-    if time_s < 0.9995:
-        return f"{time_s * 1000:.3g} ms"
-    return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"
-
-
-# ----------------------------------------------------------------------
-
 HOT_PARTITION = 4.0
+
+
 SHUFFLE_MUCH = 1.0
+
+
 SLOW_TASK = 3.0
+
 
 PROFILE_LINES_MAX = 15
 

@@ -1,95 +1,63 @@
-"""The handle of a submitted job: its state, its results, and its end.
+"""The handle through which a user follows a submitted job and gets its results.
 
-**A job's news.** The client asks the master first, and then others that know the job. The master
-holds its answer until there is news of the job, if it was the last node to answer. All
-other nodes answer at once.
-
-Results are read part by part, so that only one part is in memory. A reduce task returns a series of
-pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the job's status if it is
-small, otherwise in a block. A block is first fetched into a file and, unless it is from a node in
-this process, checked against its digest.
+The handle decides when results are kept and when the job is released. It leaves the job's state
+to ``monitor.py``, and the reading of results to ``results/reader.py``.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.cluster.poller import JobSource, error_of
-from map_reduce.client.history.records import Skipped
-from map_reduce.client.inputs.kinds import AnyInput, InRing, ItemInput, RingInput, warn
-from map_reduce.client.progress import Bar, JobProgress, TimeSeen
-from map_reduce.client.results.fetch import (
-    ResultPairs,
-    fetch_result,
-    files_of,
-    form_of,
-    pieces_of,
-    splits_of,
-)
+from map_reduce.client.failures import error_of
+from map_reduce.client.inputs.dataset import InRing
+from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import Bar
+from map_reduce.client.results.fetch import ResultPairs, fetch_result, form_of, splits_of
+from map_reduce.client.results.reader import ResultReader
+from map_reduce.client.submission import Submitted
+from map_reduce.client.user_warnings import warn
 from map_reduce.counters import STRAY_QUOTES
-from map_reduce.errors import (
-    ClusterError,
-    ConfigError,
-    JobError,
-    JobLostError,
-    JobTimeoutError,
-    MapReduceError,
-    UserCodeError,
-)
-from map_reduce.messages import (
-    ENDED,
-    HOLD_S_MAX,
-    BlockRef,
-    CancelJob,
-    JobStatus,
-    OutputPart,
-)
-from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.pickling.results import (
-    Broadcast,
-    BroadcastDict,
-    are_plain,
-    dict_from,
-    dict_in,
-)
+from map_reduce.errors import JobError, MapReduceError, UserCodeError
+from map_reduce.job import Job
+from map_reduce.messages import BlockRef, JobStatus
+from map_reduce.pickling.results import Broadcast
 from map_reduce.session.cluster import Access
-from map_reduce.shipping.items import unpickle_next
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import Late, Log
 
 if TYPE_CHECKING:
+    from map_reduce.client import explain, interrupts, notebook
     from map_reduce.client.explain import Explanation, JobReport
+    from map_reduce.client.history import logs, records, replay
     from map_reduce.client.history.logs import LogLine
-    from map_reduce.client.submission import Submitted
-    from map_reduce.job import Job
+    from map_reduce.client.history.records import Skipped
+    from map_reduce.client.results import destinations, save
+    from map_reduce.writers import arrow, arrow_arrays, text
+else:  # a small job that succeeds needs none of these
+    explain = Late("map_reduce.client.explain")
+    interrupts = Late("map_reduce.client.interrupts")
+    notebook = Late("map_reduce.client.notebook")
+    logs = Late("map_reduce.client.history.logs")
+    records = Late("map_reduce.client.history.records")
+    replay = Late("map_reduce.client.history.replay")
+    destinations = Late("map_reduce.client.results.destinations")
+    save = Late("map_reduce.client.results.save")
+    arrow = Late("map_reduce.writers.arrow")
+    arrow_arrays = Late("map_reduce.writers.arrow_arrays")
+    text = Late("map_reduce.writers.text")
 
 log = Log(__name__)
 
-StatusOrNone = TypeVar("StatusOrNone", JobStatus, JobStatus | None)
-
-# ------------------------------------------------------------------ the handle
-
-
 CANCEL_S_MAX = 1.0
 """How long an interrupted client waits for the end of the job that it cancelled."""
-
-PEEK_BYTES_MAX = 1 << 20
-"""The most that is fetched to show some results."""
-
-POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
-"""If no node tells the client when the job has ended, the pause between two questions is a share of
-the time waited so far, within bounds. So a short job ends without delay, and a long one is asked
-rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
-
-MISSING_S_MAX = 5.0
-"""How long a job waits for nodes before the user is told: one that restarts is back by then."""
 
 
 class JobHandle(InRing):
@@ -112,48 +80,42 @@ class JobHandle(InRing):
         outlives: bool = True,
         job: Job | None = None,
     ) -> None:
-        """``keeper`` is kept alive as long as the handle, because it ends the node. ``began_s`` is
-        when this client began to submit the job, and ``combines`` whether the job has a combiner;
-        both are None if another client submitted it. The job ``reads`` these inputs; they are held
-        until it has ended. On a cluster the job ``outlives`` an interrupted client, unless the
-        caller cancels it. ``job``: its functions, if this program has them."""
+        """Users get handles from :class:`ServerInterface`.
+
+        Args:
+            keeper: is kept alive as long as the handle, because it ends the node.
+            began_s: when this client began to submit the job; None if another client did.
+            combines: whether the job has a combiner; None if another client submitted it.
+            reads: the job's pinned inputs, which are unpinned when it has ended.
+            outlives: whether the job goes on in a cluster after an interrupt. False if the caller
+                cancels it.
+            job: its functions, if this program has them.
+        """
         super().__init__()
         self.id = submitted.job_id
         self.name = name
         self._access = access
-        self._source = JobSource(access, submitted.job_id, submitted.master)
+        self._monitor = JobMonitor(
+            access, submitted, name, show_progress=show_progress, began_s=began_s, inputs=reads
+        )
+        self._reader = ResultReader(access, self.id, self._monitor)
         self._keeper = keeper
         self._show_progress = show_progress
-        self._one_waiter = threading.Lock()  # of this handle alone: a second result() waits
-        self._ended: JobStatus | None = None
-        self._time = TimeSeen(began_s)
         self._combines = combines
-        self._told = False
-        self._has_warned = False
-        self._reads = list(reads)
-        self._results: dict[Any, Any] | Broadcast | None = None
-        self._released = False
         self._outlives = outlives
         self._job = job
+        self._wait_lock = threading.Lock()  # a second result() waits for the first
+        self._results: dict[Any, Any] | Broadcast | None = None
+        self._has_shown_report = False
+        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"<JobHandle {self.name} {self.id}>"
 
     def _ipython_display_(self) -> None:
         """In a notebook: live progress, then a table of results or the failure."""
-        from map_reduce.client.progress import JobCard  # only notebooks need it
-
-        JobCard(self.name, repr(self), partial(self._ask, tally=True), self._first_results).show()
-
-    def _first_results(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
-        """Return some results for display, if little has to be fetched; they stay in the
-        cluster."""
-        if self._results is not None:
-            return self._results.items()
-        part = next((part for part in status.parts if part.records), None)
-        if part is None or form_of(status) or (part.ref and part.ref.size_bytes > PEEK_BYTES_MAX):
-            return ()
-        return next(pieces_of(part, self._access, self.id), [])
+        get_status = partial(self._monitor.status, tally=True)
+        notebook.JobCard(self.name, repr(self), get_status, self._preview).show()
 
     @property
     def state(self) -> str:
@@ -171,12 +133,12 @@ class JobHandle(InRing):
     @property
     def is_running(self) -> bool:
         """Whether the job was still running when this handle last asked. It does not ask again."""
-        return self._ended is None and not self._released
+        return self._monitor.is_running
 
     @property
     def master(self) -> str | None:
         """The address of the job's master, or None. Raises as :attr:`state`."""
-        master = self._ask().master
+        master = self._monitor.status().master
         return None if master is None else str(master)
 
     @property
@@ -185,12 +147,12 @@ class JobHandle(InRing):
 
         The job goes on when they are back. Raises as :attr:`state`.
         """
-        return tuple(map(str, self._ask().waiting_for))
+        return tuple(map(str, self._monitor.status().waiting_for))
 
     @property
     def progress(self) -> JobProgress:
         """How much of the job is done. Raises as :attr:`state`."""
-        return JobProgress.of(self._ask().progress)
+        return JobProgress.of(self._monitor.status().progress)
 
     @property
     def counters(self) -> dict[str, int]:
@@ -199,7 +161,7 @@ class JobHandle(InRing):
         They are exact when the job has ended. Before that they cover the finished tasks, and can
         fall if a task runs again. Raises as :attr:`state`.
         """
-        return dict(self._ask(tally=True).tally.counters)
+        return dict(self._monitor.status(tally=True).tally.counters)
 
     @property
     def skipped(self) -> list[Skipped]:
@@ -208,23 +170,21 @@ class JobHandle(InRing):
         While the job runs, these are the ones of finished tasks. :attr:`skipped_total` has the
         total number. Raises as :attr:`state`.
         """
-        told = self._ask(tally=True).tally.skipped
-        return [Skipped(bad.where, bad.record, bad.error) for bad in told]
+        skipped = self._monitor.status(tally=True).tally.skipped
+        return [records.Skipped(bad.where, bad.record, bad.error) for bad in skipped]
 
     @property
     def skipped_total(self) -> int:
         """The number of records and keys that were left out. Raises as :attr:`state`."""
-        tally = self._ask(tally=True).tally
+        tally = self._monitor.status(tally=True).tally
         return tally.records_skipped + tally.keys_skipped
 
     @property
     def report(self) -> JobReport:
         """What the job has cost so far. Raises as :attr:`state`."""
-        from map_reduce.client.explain import JobReport
-
-        status = self._ask(tally=True)
-        time_s = self._time.until_end_s(status.progress)
-        return JobReport.of(status, replicas=self._access.cluster.replicas, time_s=time_s)
+        status = self._monitor.status(tally=True)
+        time_s = self._monitor.timer.until_end_s(status.progress)
+        return explain.JobReport.of(status, replicas=self._access.cluster.replicas, time_s=time_s)
 
     def explain(self) -> Explanation:
         """How the job was cut, how much data it has moved, and how evenly. ``print`` it.
@@ -232,11 +192,9 @@ class JobHandle(InRing):
         :meth:`ServerInterface.explain` estimates the same before a job runs. Raises as
         :attr:`state`.
         """
-        from map_reduce.client.explain import measured
-
-        status = self._ask(tally=True)
+        status = self._monitor.status(tally=True)
         stacks = status.tally.stacks
-        return measured(
+        return explain.measured(
             status.figures, status.progress.phase, combines=self._combines, stacks=stacks
         )
 
@@ -249,10 +207,8 @@ class JobHandle(InRing):
         Raises:
             ClusterError: no node answers.
         """
-        from map_reduce.client.history.logs import JobLog
-
         self._access.check_usable()
-        return JobLog(self._access, self.id).new()
+        return logs.JobLog(self._access, self.id).new()
 
     def replay(self, number: int = 1, *, pdb: bool = False) -> Any:
         """Call map or reduce again in this process, with the record or key that failed.
@@ -271,13 +227,11 @@ class JobHandle(InRing):
             JobError: the record was not kept; the message says why.
             Exception: what the function raises.
         """
-        from map_reduce.client.history.replay import again, calls_of, chosen, kept_functions
-
-        status = self._ask(tally=True)
-        call = chosen(calls_of(status.failure, status.tally), number)
+        status = self._monitor.status(tally=True)
+        call = replay.chosen(replay.calls_of(status.failure, status.tally), number)
         if self._job is not None:
-            return again(call, self._job.map, self._job.reduce, pdb=pdb)
-        return again(call, *kept_functions(self.id), pdb=pdb)
+            return replay.again(call, self._job.map, self._job.reduce, pdb=pdb)
+        return replay.again(call, *replay.kept_functions(self.id), pdb=pdb)
 
     def result(self, timeout_s: float | None = None) -> dict[Any, Any]:
         """Wait for the end of the job, and return a dict: {key: the value that reduce returned for
@@ -296,9 +250,14 @@ class JobHandle(InRing):
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
-                status = self._of_pairs(self._successful(start_s, timeout_s))
-                self._results = self._fetch(status)
-                self._fetched(status)
+                status = self._await_success(start_s, timeout_s)
+                self._reader.check_has_pairs(status)
+                try:
+                    self._results = self._reader.read_dict(status)
+                except UserCodeError:
+                    self.release()
+                    raise
+                self._finish()
             return self._results if isinstance(self._results, dict) else self._results.as_dict()
 
     def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
@@ -310,15 +269,11 @@ class JobHandle(InRing):
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
-                self._check_kept()
-                status = self._of_pairs(self._successful(start_s, timeout_s))
-                with contextlib.closing(files_of(self._all_parts(status), self._access)) as files:
-                    parts = [(file.read(), records) for file, records in files]
-                if all(are_plain(data) for data, _ in parts):
-                    self._results = Broadcast(parts, self.id)
-                else:
-                    self._results = BroadcastDict(dict_from(parts, self.id, unpickle_next))
-                self._fetched(status)
+                self._check_not_released()
+                status = self._await_success(start_s, timeout_s)
+                self._reader.check_has_pairs(status)
+                self._results = self._reader.read_broadcast(status)
+                self._finish()
             return self._results
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
@@ -332,11 +287,9 @@ class JobHandle(InRing):
             ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
             MapReduceError: others, as :meth:`result` does.
         """
-        from map_reduce.writers.arrow import pyarrow, table_of
-
-        pyarrow()  # fails now if it is missing, not after the job has ended
+        arrow.pyarrow()  # fails now if it is missing, not after the job has ended
         results = self.result(timeout_s)
-        return table_of([*results], [*results.values()], names)
+        return arrow.table_of([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
@@ -345,9 +298,7 @@ class JobHandle(InRing):
         them, it has the type ``Int64``.
         """
         table = self.to_arrow(names, timeout_s)
-        from map_reduce.writers.arrow_arrays import to_pandas  # needs pyarrow, which is there now
-
-        return to_pandas(table)
+        return arrow_arrays.to_pandas(table)
 
     def stream(self, timeout_s: float | None = None) -> Iterator[tuple[Any, Any]]:
         """Wait for the end of the job, and yield each key with the value that reduce returned for
@@ -362,8 +313,10 @@ class JobHandle(InRing):
                 they are files, because of ``save_as``.
             MapReduceError: others, as :meth:`result` does, also between two results.
         """
-        status = self._of_pairs(self._unreleased(timeout_s))
-        return self._streamed(status)
+        status = self._await_unfetched(timeout_s)
+        if status is not None:
+            self._reader.check_has_pairs(status)
+        return self._stream(status)
 
     def save(
         self,
@@ -405,46 +358,32 @@ class JobHandle(InRing):
                 format, or no longer divisible by keys.
             MapReduceError: others, as :meth:`stream` does.
         """
-        from map_reduce.client.results.destinations import place_of, warn_of_name
-        from map_reduce.client.results.save import save, save_written
-        from map_reduce.writers.text import check_format
-
         if format:
-            check_format(format)
-        place = place_of(folder, storage_options)
-        place.check()
-        status = self._unreleased(timeout_s)
-        form = "" if status is None else form_of(status)
-        warn_of_name(folder, form or format or "jsonl")
-        if status is None or not form:
-            files = save(self._each_part(status), place, format or "jsonl", by)
-            self._fetched(status)
-            return files
-        if by is not None:
-            raise ConfigError(
-                f"job {self.id} has save_as, so its tasks have already written its files, and "
-                "these are not one for each key. To use by=, start the job without save_as"
-            )
-        if format not in ("", form):
-            raise ConfigError(
-                f"the tasks of job {self.id} have written its results as {form}, because of "
-                f"save_as; they cannot be saved as {format}. Start it without save_as"
-            )
-        files = save_written(self._all_parts(status), place, form, self._access)
-        self._fetched(status)
+            text.check_format(format)
+        destination = destinations.place_of(folder, storage_options)
+        destination.check()
+        status = self._await_unfetched(timeout_s)
+        saved_as = "" if status is None else form_of(status)
+        destinations.warn_of_name(folder, saved_as or format or "jsonl")
+        if status is not None and saved_as:
+            self._reader.check_files_match(status, format, by_key=by is not None)
+            parts = self._reader.parts(status)
+            files = save.save_written(parts, destination, saved_as, self._access)
+        else:
+            files = save.save(self._batches_by_part(status), destination, format or "jsonl", by)
+        if status is not None:
+            self._finish()
         return files
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the end, and leave the results in the cluster. Raises as :meth:`result`."""
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
-                self._successful(start_s, timeout_s)
+                self._await_success(start_s, timeout_s)
 
     def cancel(self) -> None:
         """Stop the job. If it has ended, nothing happens. Raises ClusterError."""
-        if self._ended is None:
-            self._access.check_usable()
-            self._source.tell(CancelJob(self.id))
+        self._monitor.cancel()
 
     def release(self) -> None:
         """Delete the job's data and results from the cluster. A running job is cancelled.
@@ -453,8 +392,6 @@ class JobHandle(InRing):
         reads the results, they are deleted when that job has ended.
         """
         super().release()
-
-    # ------------------------------------------------------------------ as an input
 
     def as_source(self) -> AnyInput:
         """Return the results as an input for ``startup``: from the cluster, or from here if
@@ -465,101 +402,51 @@ class JobHandle(InRing):
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results.items(), keyed=True, length=len(self._results))
-            status = self._successful(start_s, None)
-            if self._released:
+            status = self._await_success(start_s, None)
+            if self._monitor.is_released:
                 raise JobError(f"the results of job {self.id} were released; start it again")
-            self._of_pairs(status)
-            return RingInput(splits_of(self._all_parts(status)))
+            self._reader.check_has_pairs(status)
+            return RingInput(splits_of(self._reader.parts(status)))
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""
         return fetch_result(ref, path, self._access)
 
-    # ------------------------------------------------------------------ inside
-
     def _delete(self) -> None:
-        self._let_go_of_inputs()
-        if not self._released:
-            self._released = True
-            # Best effort: if this fails, the job's data is deleted when its time to live is over.
-            with contextlib.suppress(ClusterError):
-                self._access.check_usable()
-                self._source.release()
-
-    def _let_go_of_inputs(self) -> None:
-        while self._reads:
-            with contextlib.suppress(IndexError):  # another thread does the same
-                self._reads.pop().let_go()
-
-    def _ask(self, first_part: int = 0, *, tally: bool = False, hold_s: float = 0.0) -> JobStatus:
-        """Return the job's status; if it has not ended, the answer can take up to ``hold_s``. The
-        first parts of a job that has ended are fetched only once."""
-        if self._ended is not None and not first_part:
-            return self._ended
-        if self._released:
-            raise JobError(f"job {self.id} was released before its end")
-        try:
-            self._access.check_usable()
-        except ClusterError as error:
-            raise JobLostError(f"job {self.id} cannot be watched: {error}") from error
-        reply = self._source.status(first_part, tally, hold_s=hold_s)
-        ended = reply.progress.phase in ENDED
-        self._time.saw(ended, self._source.asked_s, time.monotonic())
-        if ended and not first_part:
-            self._ended = reply
-            self._let_go_of_inputs()
-        return reply
-
-    def _tell(self) -> None:
-        """Show the last line once: where the progress bar was, or else in the log."""
-        if self._told:
-            return
-        self._told = True
-        bar = Bar(self.name, self._show_progress)
-        if bar.is_due(self._time.until_end_s(self._ask(tally=True).progress)):
-            bar.say(f"map-reduce: {self.report}")
-        elif log.shows("INFO"):
-            log.info("job %s: %s", self.id, self.report)
+        self._monitor.release()
 
     @contextlib.contextmanager
     def _waiting(self, timeout_s: float | None) -> Iterator[float]:
         """Let one thread at a time wait; yields the time at which it began to wait."""
         start_s = time.monotonic()
-        most_s = -1 if timeout_s is None else max(0.0, timeout_s)
+        lock_timeout_s = -1 if timeout_s is None else max(0.0, timeout_s)
         try:
-            if not self._one_waiter.acquire(timeout=most_s):
-                raise self._out_of_time(timeout_s)
+            if not self._wait_lock.acquire(timeout=lock_timeout_s):
+                raise self._monitor.timeout_error(timeout_s)
             try:
                 yield start_s
             finally:
-                self._one_waiter.release()
+                self._wait_lock.release()
         except KeyboardInterrupt as interrupt:
-            self._interrupted(interrupt)
+            self._on_interrupt(interrupt)
             raise
 
-    def _interrupted(self, interrupt: KeyboardInterrupt) -> None:
+    def _on_interrupt(self, interrupt: KeyboardInterrupt) -> None:
         """If the job ends with this process, cancel it and delete its data."""
-        from map_reduce.client.interrupts import give_up  # seldom needed
-
-        give_up(self._access, interrupt, [self] if self._outlives and self.is_running else [])
+        running = [self] if self._outlives and self.is_running else []
+        interrupts.give_up(self._access, interrupt, running)
         if self._access.is_embedded:
             with contextlib.suppress(MapReduceError):
-                self._wait(time.monotonic(), CANCEL_S_MAX)
+                self._monitor.wait(time.monotonic(), CANCEL_S_MAX)
                 self.release()
 
-    def _successful(self, start_s: float, timeout_s: float | None) -> JobStatus:
-        """Return the status at the end. If the job failed, its data is deleted."""
-        status = self._wait(start_s, timeout_s)
+    def _await_success(self, start_s: float, timeout_s: float | None) -> JobStatus:
+        """Return the final status. If the job has failed, delete its data and raise its error."""
+        status = self._monitor.wait(start_s, timeout_s)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
-            from map_reduce.client.history.replay import (
-                calls_of,  # seldom needed
-                keep_quietly,  # seldom needed
-            )
-
-            keep_quietly(self.id, self._job, calls_of(status.failure, status.tally))
+            replay.keep_quietly(self.id, self._job, replay.calls_of(status.failure, status.tally))
         if status.failure is not None:
-            self.release()
-            self._tell()
+            self._finish()
             raise error_of(status.failure)
         if not self._has_warned and STRAY_QUOTES in dict(status.tally.counters):
             self._has_warned = True
@@ -570,139 +457,43 @@ class JobHandle(InRing):
             )
         return status
 
-    def _out_of_time(self, timeout_s: float | None) -> JobTimeoutError:
-        return JobTimeoutError(
-            f"job {self.id} has not ended within {timeout_s:g} s; it is still running"
-        )
-
-    def _wait(self, start_s: float, timeout_s: float | None) -> JobStatus:
-        until_s = math.inf if timeout_s is None else start_s + timeout_s
-        lost_s: float | None = None  # since when no node has answered
-        waits_s: float | None = None  # since when the job waits for nodes
-        bar_of_job = Bar(self.name, self._show_progress)
-        seen_every_s = POLL_S_MAX if bar_of_job.is_shown else HOLD_S_MAX
-        with bar_of_job as bar, self._access.hearing(self.id) as hearing:
-            while True:
-                now_s = time.monotonic()
-                seen_s = min(seen_every_s, self._access.hold_s_max(now_s - start_s))
-                hold_s = hearing.listen(min(seen_s, until_s - now_s))
-                silences = self._access.peers.silences
-                try:
-                    status = self._ask(hold_s=hold_s)
-                except (ClusterError, JobLostError) as error:
-                    now_s = time.monotonic()
-                    lost_s = lost_s or now_s
-                    if self._access.is_closed:
-                        raise JobLostError(self._closed()) from error
-                    is_silent = self._access.peers.silences > silences
-                    patience_s = CLUSTER_SILENT_S if is_silent else JOB_LOST_S
-                    if now_s - lost_s > patience_s or not self._access.is_open:
-                        raise JobLostError(
-                            f"job {self.id} could not be reached for {now_s - lost_s:.0f} s "
-                            f"({error})"
-                        ) from error
-                else:
-                    lost_s = None
-                    if status.progress.phase in ENDED:
-                        return status
-                    if not status.waiting_for:
-                        waits_s = None
-                    elif waits_s is None:
-                        waits_s = now_s
-                    elif now_s - waits_s > MISSING_S_MAX:
-                        self._tell_of_missing(status, bar)
-                        waits_s = math.inf  # say it once
-                    bar.show(JobProgress.of(status.progress))
-                    self._access.follow_members()
-                now_s = time.monotonic()
-                if now_s >= until_s:
-                    raise self._out_of_time(timeout_s)
-                pause_s_max = min(POLL_S_MAX, until_s - now_s)
-                pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
-                hearing.pause(pause_s, pause_s_max)
-
-    def _tell_of_missing(self, status: JobStatus, bar: Bar) -> None:
-        from map_reduce.client.cluster.jobs import short  # seldom needed
-        from map_reduce.client.cluster.status import missed  # seldom needed
-
-        nodes = missed(status.waiting_for, [str(member) for member in self._access.last_members])
-        text = (
-            f"job {short(self.id)} waits for {nodes}: most nodes with its state do not answer. "
-            "Start them again; if they are lost for good, delete the job: "
-            f"map-reduce release {short(self.id)}{self._access.flags}"
-        )
-        if bar.is_shown:
-            bar.say(f"map-reduce: {text}")
-        else:
-            log.warning("%s", text)
-
-    def _closed(self) -> str:
-        if self._access.is_embedded:
-            return (
-                f"job {self.id} ended when its ServerInterface was closed; fetch results before "
-                "that, inside the `with` block"
-            )
-        from map_reduce.client.cluster.jobs import short  # seldom needed
-
-        return (
-            f"the ServerInterface of job {self.id} was closed. The job is still running: "
-            f'ServerInterface().attach("{short(self.id)}") follows it'
-        )
-
-    def _unreleased(self, timeout_s: float | None) -> JobStatus | None:
-        """Wait for the end. None if the results were fetched, and are in this handle."""
+    def _await_unfetched(self, timeout_s: float | None) -> JobStatus | None:
+        """Return the final status, or None if the results are already in this handle."""
         with self._waiting(timeout_s) as start_s:
             if self._results is not None:
                 return None
-            self._check_kept()
-            return self._successful(start_s, timeout_s)
+            self._check_not_released()
+            return self._await_success(start_s, timeout_s)
 
-    def _check_kept(self) -> None:
-        if self._released:
+    def _check_not_released(self) -> None:
+        if self._monitor.is_released:
             raise JobError(f"the results of job {self.id} were released, so they are deleted")
 
-    def _each_part(self, status: JobStatus | None) -> Iterator[Iterator[ResultPairs]]:
-        """Yield the results, part by part, a piece at a time."""
-        if status is None:
-            yield iter([list((self._results or {}).items())])
-            return
-        for part in self._all_parts(status):
-            yield pieces_of(part, self._access, self.id)
+    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
+        return self._reader.preview(status) if self._results is None else self._results.items()
 
-    def _streamed(self, status: JobStatus | None) -> Iterator[tuple[Any, Any]]:
-        for part in self._each_part(status):
+    def _batches_by_part(self, status: JobStatus | None) -> Iterator[Iterator[ResultPairs]]:
+        """Return the results in the cluster or, without a status, those in this handle."""
+        if status is None:
+            return iter([iter([list((self._results or {}).items())])])
+        return self._reader.batches_by_part(status)
+
+    def _stream(self, status: JobStatus | None) -> Iterator[tuple[Any, Any]]:
+        for part in self._batches_by_part(status):
             for pairs in part:
                 yield from pairs
-        self._fetched(status)
-
-    def _fetched(self, status: JobStatus | None) -> None:
-        """The results are where the user wants them, so the cluster's can go."""
         if status is not None:
-            self.release()
-            self._tell()
+            self._finish()
 
-    def _of_pairs(self, status: StatusOrNone) -> StatusOrNone:
-        """The same status. Raises JobError where results are text."""
-        if status is not None and (form := form_of(status)):
-            raise JobError(
-                f"the tasks of job {self.id} have written its results as {form} files, because of "
-                "save_as: fetch them with save(folder), or start it without save_as"
-            )
-        return status
-
-    def _all_parts(self, status: JobStatus) -> Iterator[OutputPart]:
-        parts, given = status.parts, 0
-        while True:
-            yield from parts
-            given += len(parts)
-            if given >= status.parts_total:
-                return
-            parts = self._ask(first_part=given).parts
-
-    def _fetch(self, status: JobStatus) -> dict[Any, Any]:
-        try:
-            with contextlib.closing(files_of(self._all_parts(status), self._access)) as files:
-                return dict_in(files, self.id, unpickle_next)
-        except UserCodeError:
-            self.release()
-            raise
+    def _finish(self) -> None:
+        """Release the job, and show its report once: where the progress bar was, or in the log."""
+        self.release()
+        if self._has_shown_report:
+            return
+        self._has_shown_report = True
+        bar = Bar(self.name, self._show_progress)
+        progress = self._monitor.status(tally=True).progress
+        if bar.is_due(self._monitor.timer.until_end_s(progress)):
+            bar.say(f"map-reduce: {self.report}")
+        elif log.shows("INFO"):
+            log.info("job %s: %s", self.id, self.report)

@@ -1,28 +1,31 @@
-"""End the jobs of a script at Ctrl-C, or say how to reach them.
+"""Handles the jobs that still run when their script is interrupted or ends.
 
 At Ctrl-C and a notebook's stop button, all jobs of a node in this process are cancelled, so that
-the next job has its workers. Jobs on a cluster go on, as they do if their client dies, and the user
-is told the commands to reach them.
+the next job has its workers. Jobs on a cluster go on, as they do if their client dies, and the
+user is told the commands to reach them.
 
-Only the main thread gets an interrupt, at any moment, and another one can come while the first is
-handled. So another thread handles it.
+Only the main thread gets an interrupt, at any moment, and another one can come while the first
+is handled. So another thread handles it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
-from map_reduce.client.cluster.jobs import jobs_of, printable, short
+from map_reduce.client.cluster.jobs import jobs_of
 from map_reduce.client.cluster.poller import JobSource
-from map_reduce.errors import ClusterError
+from map_reduce.client.formatting import printable, short
+from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
 from map_reduce.session.cluster import Access
 
 NAMED_MAX = 5
+
 
 TOLD = "_told_by_map_reduce"
 """An attribute that marks handled interrupts, because they pass several of our functions."""
@@ -36,6 +39,16 @@ class NamedJob(Protocol):
 
     @property
     def name(self) -> str: ...
+
+
+class StartedJob(NamedJob, Protocol):
+    """A job that this program has started, as its handle shows it."""
+
+    @property
+    def is_running(self) -> bool: ...
+
+    @property
+    def state(self) -> str: ...
 
 
 def give_up(
@@ -103,3 +116,22 @@ def _named(jobs: Sequence[NamedJob]) -> str:
 def say(text: str) -> None:
     if sys.stderr is not None:
         print(f"map-reduce: {text}", file=sys.stderr, flush=True)
+
+
+def unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
+    """Return the jobs that still run, as far as the cluster tells."""
+    found = []
+    for job in list(jobs):
+        with contextlib.suppress(MapReduceError):
+            if job.is_running and job.state not in ENDED:
+                found.append(job)
+    return found
+
+
+def tell_of_lost(jobs: Iterable[StartedJob]) -> None:
+    """Warn of jobs that have not ended, because their node is about to close."""
+    for job in unfinished(jobs):
+        say(
+            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
+            "this script ends: wait for it with result(), save() or wait()"
+        )

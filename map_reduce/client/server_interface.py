@@ -1,51 +1,55 @@
 """``ServerInterface``: start jobs on a cluster, or on a node inside this process.
 
 Until a node in this process has begun to start its workers, their start waits for every import. So
-this module imports little by itself, and the rest where it is needed.
+this module imports little by itself, and loads the other modules when they are first used.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import os
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce._version import PYTHON
-from map_reduce.client.cluster.jobs import jobs_of, printable, short
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.handle import JobHandle
-from map_reduce.client.interrupts import say
-from map_reduce.errors import ClusterError, MapReduceError
-from map_reduce.messages import ENDED
-from map_reduce.session import embedded
-from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
-
-TYPE_CHECKING = False  # as in ``util/environment.py``
+from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
+from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
+from map_reduce.client.bootstrap import open_session
+from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
     from pathlib import Path
-    from typing import Any, TextIO
 
+    from map_reduce import errors
+    from map_reduce import job as job_api
+    from map_reduce.client import interrupts, launch, task_output
+    from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.jobs import JobInfo
+    from map_reduce.client.dashboard import serving
     from map_reduce.client.dashboard.server import PageServer
     from map_reduce.client.explain import Explanation
+    from map_reduce.client.handle import JobHandle
+    from map_reduce.client.history import listing, records, sources
     from map_reduce.client.history.records import JobRecord
-    from map_reduce.client.inputs.kinds import Dataset
+    from map_reduce.client.inputs.dataset import Dataset
     from map_reduce.job import MapFunction, Options, ReduceFunction
-    from map_reduce.server.discovery import Found
-
+    from map_reduce.session.cluster import Access
+else:
+    errors = Late("map_reduce.errors")
+    job_api = Late("map_reduce.job")
+    interrupts = Late("map_reduce.client.interrupts")
+    launch = Late("map_reduce.client.launch")
+    task_output = Late("map_reduce.client.task_output")
+    cluster_jobs = Late("map_reduce.client.cluster.jobs")
+    serving = Late("map_reduce.client.dashboard.serving")
+    listing = Late("map_reduce.client.history.listing")
+    records = Late("map_reduce.client.history.records")
+    sources = Late("map_reduce.client.history.sources")
 
 DATASET_TTL_S = 86_400.0
-
-EMBEDDED = "embedded"
-"""Used instead of an address: a node in this process, even if a cluster is known."""
 
 
 class ServerInterface:
@@ -92,17 +96,15 @@ class ServerInterface:
         self._progress = progress
         self._lock = threading.Lock()
         self._last: JobHandle | None = None
-        self._access, self.where = _open(address, certs, slots)
+        self._access, self.where = open_session(address, certs, slots)
         if self._access.is_embedded:
-            from map_reduce.client.history.logs import LivePrints  # a worker process is starting
-
-            self._access.listen(LivePrints(prints).show)
+            self._access.listen(task_output.LivePrints(prints).show)
         self._started: weakref.WeakSet[JobHandle] = weakref.WeakSet()
         self._page: PageServer | None = None
-        self._at_exit = partial(_end, self._access, self._started)
+        self._at_exit = partial(_at_exit, self._access, self._started)
         atexit.register(self._at_exit)
-        # Any thread can run the garbage collector, even one of the node's own, so close in a new
-        # one.
+        # Any thread can run the garbage collector, even one of the node's own, so the session is
+        # closed in a new thread.
         self._finalizer = weakref.finalize(self, _close_in_a_thread, self._access, self._at_exit)
         self._finalizer.atexit = False
         if not quiet and sys.stderr is not None:
@@ -152,33 +154,13 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not begin the job within 60 s.
         """
-        from map_reduce.client.handle import JobHandle
-        from map_reduce.client.inputs.kinds import held, read_inputs
-        from map_reduce.client.submission import submit
-        from map_reduce.job import Job, Options
-
-        began_s = time.monotonic()
-        job = Job(map, reduce, combine, name, options or Options(), sort, sort_values, save_as)
+        options = options or job_api.Options()
+        job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._access.check_usable()
-        with self._unless_interrupted("the job was not started"), contextlib.ExitStack() as undo:
-            reads = held(data)
-            for part in reads:
-                undo.callback(part.let_go)
-            sources = read_inputs(data, may_leave_out=job.options.skip is not None)
-            slots, loads = self._access.capacity()
-            submitted = submit(self._access, job, sources, slots, loads)
-            undo.pop_all()
-        handle = JobHandle(
-            self._access,
-            submitted,
-            job.name,
-            show_progress=self._progress,
-            keeper=self,
-            began_s=began_s,
-            combines=combine is not None,
-            reads=reads,
-            job=job,
-        )
+        with self._reporting_interrupt("the job was not started"):
+            handle = launch.start_job(
+                self._access, job, data, show_progress=self._progress, keeper=self
+            )
         with self._lock:
             self._last = handle
             self._started.add(handle)
@@ -197,18 +179,10 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not store it.
         """
-        from map_reduce.client.handle import JobHandle
-        from map_reduce.client.inputs.kinds import Dataset, no_map, no_reduce, read_input
-        from map_reduce.client.submission import store
-        from map_reduce.job import Job, Options
-
-        job = Job(no_map, no_reduce, None, name or "dataset", Options(result_ttl_s=ttl_s))
+        job = launch.dataset_job(name, ttl_s)
         self._access.check_usable()
-        with self._unless_interrupted("the dataset was not stored"):
-            slots, loads = self._access.capacity()
-            submitted, splits = store(self._access, job, read_input(data), slots, loads)
-        handle = JobHandle(self._access, submitted, job.name, show_progress=False, keeper=self)
-        return Dataset(handle, submitted.job_id, splits)
+        with self._reporting_interrupt("the dataset was not stored"):
+            return launch.store_dataset(self._access, job, data, keeper=self)
 
     def explain(
         self,
@@ -238,34 +212,14 @@ class ServerInterface:
             FunctionError, InputError, ClusterError: as :meth:`startup` does.
             UserCodeError: as :meth:`JobHandle.result` does.
         """
-        from map_reduce.client.explain import estimated
-        from map_reduce.client.handle import JobHandle
-        from map_reduce.client.inputs.kinds import held, read_inputs
-        from map_reduce.client.inputs.sampling import sample_of
-        from map_reduce.client.submission import submit
-        from map_reduce.job import Job, Options
-
         if not 0 < sample <= 1:
-            from map_reduce.errors import ConfigError
-
-            raise ConfigError(f"sample is {sample!r}; it is a share of the input, such as 0.01")
-        job = Job(map, reduce, combine, "", options or Options(), sort, sort_values)
-        self._access.check_usable()
-        with self._unless_interrupted("nothing runs on"), contextlib.ExitStack() as until_done:
-            for part in held(data):
-                until_done.callback(part.let_go)
-            slots, loads = self._access.capacity()
-            per_chunk = self._access.cluster.items_per_chunk
-            sources = read_inputs(data, may_leave_out=job.options.skip is not None)
-            taken = sample_of(sources, sample, slots, per_chunk)
-            submitted = submit(self._access, job, [taken], slots, loads)
-            handle = JobHandle(
-                self._access, submitted, job.name, show_progress=False, keeper=self, outlives=False
+            raise errors.ConfigError(
+                f"sample is {sample!r}; it is a share of the input, such as 0.01"
             )
-            until_done.callback(handle.release)
-            handle.wait()
-            status = JobSource(self._access, handle.id, submitted.master).status(tally=True)
-        return estimated(status.figures, taken, combines=combine is not None)
+        job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
+        self._access.check_usable()
+        with self._reporting_interrupt("nothing runs on"):
+            return launch.estimate_job(self._access, job, data, sample, keeper=self)
 
     def attach(self, job_id: str) -> JobHandle:
         """Get the handle of a job that another program, or another person, has started.
@@ -278,29 +232,17 @@ class ServerInterface:
             JobLostError: no node knows the job: it was released, or its results have expired.
             ClusterError: the cluster does not answer.
         """
-        from map_reduce.client.cluster.jobs import find_job
-        from map_reduce.client.handle import JobHandle
-        from map_reduce.client.submission import Submitted
-
         access = self._settled()
         access.patiently(access.members)
-        job_id = find_job(access, job_id)
-        status = JobSource(access, job_id, None).status()
-        return JobHandle(
-            access,
-            Submitted(job_id, status.master),
-            status.name,
-            show_progress=self._progress,
-            keeper=self,
-        )
+        job_id = cluster_jobs.find_job(access, job_id)
+        return launch.attach_job(access, job_id, show_progress=self._progress, keeper=self)
 
     def jobs(self) -> list[JobInfo]:
         """The jobs that the cluster knows, from all clients. Raises ClusterError.
 
         Jobs whose results were released are missing: see :meth:`history`.
         """
-
-        return jobs_of(self._settled())
+        return cluster_jobs.jobs_of(self._settled())
 
     def dashboard(self, port: int = 0) -> str:
         """Get a link to a page about the jobs and nodes. This program serves it until it ends.
@@ -313,12 +255,10 @@ class ServerInterface:
         Raises:
             ConfigError: the port is in use.
         """
-        from map_reduce.client.dashboard.sources import page_of
-
         self._access.check_usable()
         with self._lock:
             if self._page is None:
-                self._page = page_of(self._access, self._started, port)
+                self._page = serving.page_of(self._access, self._started, port)
             return self._page.link()
 
     def history(self, count: int = 100) -> list[JobInfo]:
@@ -332,9 +272,7 @@ class ServerInterface:
         Raises:
             ClusterError: no node answers.
         """
-        from map_reduce.client.history.records import ClusterMemory, past_jobs
-
-        return past_jobs(ClusterMemory(self._settled()), count)
+        return listing.past_jobs(sources.ClusterMemory(self._settled()), count)
 
     def record(self, job_id: str) -> JobRecord:
         """Get what is remembered about a job, even if its results are gone. ``print`` it.
@@ -347,9 +285,7 @@ class ServerInterface:
             JobLostError: nothing is remembered about it.
             ClusterError: no node answers.
         """
-        from map_reduce.client.history.records import record_of
-
-        return record_of(self._settled(), job_id)
+        return records.record_of(self._settled(), job_id)
 
     def await_results(
         self, job: JobHandle | None = None, timeout_s: float | None = None
@@ -358,9 +294,7 @@ class ServerInterface:
         :meth:`JobHandle.result`."""
         job = job or self._last
         if job is None:
-            from map_reduce.errors import JobError
-
-            raise JobError("no job was started; call startup(data, map, reduce) first")
+            raise errors.JobError("no job was started; call startup(data, map, reduce) first")
         return job.result(timeout_s)
 
     def close(self) -> None:
@@ -375,185 +309,52 @@ class ServerInterface:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if isinstance(error, KeyboardInterrupt):
-                _interrupted(self._access, error, self._started)
+                _on_interrupt(self._access, error, self._started)
             elif error is None:
-                _tell_of_lost(self._access, self._started)
+                _warn_of_unfinished(self._access, self._started)
         finally:
             self.close()
 
     def _settled(self) -> Access:
-        """Return the cluster once it has carried out all requests."""
+        """Return the session, once the cluster has executed all its requests."""
         self._access.check_usable()
         self._access.settle()
         return self._access
 
     @contextlib.contextmanager
-    def _unless_interrupted(self, undone: str) -> Iterator[None]:
+    def _reporting_interrupt(self, undone: str) -> Iterator[None]:
         """Tell the user what Ctrl-C has undone."""
         try:
             yield
         except KeyboardInterrupt as interrupt:
-            from map_reduce.client.interrupts import give_up  # seldom needed
-
-            give_up(self._access, interrupt, [], f"interrupted; {undone}")
+            interrupts.give_up(self._access, interrupt, [], f"interrupted; {undone}")
             raise
 
 
-def _interrupted(access: Access, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
-    """Handle Ctrl-C while the program was not waiting for a job."""
-    from map_reduce.client.interrupts import give_up  # seldom needed
-
-    give_up(access, interrupt, [] if access.is_embedded else unfinished(started))
-
-
-def _end(access: Access, started: Iterable[JobHandle]) -> None:
-    """Run when the interpreter exits: after an interrupt, name the jobs that go on elsewhere."""
+def _at_exit(access: Access, started: Iterable[JobHandle]) -> None:
+    """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
         if isinstance(interrupt, KeyboardInterrupt) and not access.is_embedded and access.is_open:
-            _interrupted(access, interrupt, started)
+            _on_interrupt(access, interrupt, started)
         elif interrupt is None:
-            _tell_of_lost(access, started)
+            _warn_of_unfinished(access, started)
     finally:
         access.close()
 
 
-def _tell_of_lost(access: Access, started: Iterable[JobHandle]) -> None:
+def _on_interrupt(access: Access, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
+    """Handle Ctrl-C while the program was not waiting for a job."""
+    running = [] if access.is_embedded else interrupts.unfinished(started)
+    interrupts.give_up(access, interrupt, running)
+
+
+def _warn_of_unfinished(access: Access, started: Iterable[JobHandle]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
     if access.is_embedded and access.is_open and any(job.is_running for job in started):
-        # seldom needed
-
-        tell_of_lost(started)
+        interrupts.tell_of_lost(started)
 
 
 def _close_in_a_thread(access: Access, at_exit: Callable[[], None]) -> None:
     atexit.unregister(at_exit)
     threading.Thread(target=access.close, name="map-reduce-close").start()
-
-
-def _open(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Access, str]:
-    """Find a cluster or start a node here; also return a description for people."""
-    if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
-        from map_reduce.engines.pool import open_engine  # few scripts need it
-
-        return open_engine(address)
-    found, passed_over = _find(address), ""
-    if found is not None:
-        from map_reduce.errors import ConfigError, NoNodeError
-
-        try:
-            access = _connect(found, address, certs)
-        except NoNodeError:
-            if found.binding:
-                raise
-            passed_over = f"; {found.source} names a cluster, but none of its nodes answers"
-        else:
-            if access.python == PYTHON:
-                return access, f"using the cluster at {found.addresses[0]} ({found.source})"
-            access.close()
-            theirs = f"Python {access.python}, and this is Python {PYTHON}"
-            if found.binding:
-                raise ConfigError(
-                    f"the cluster at {found.addresses[0]} ({found.source}) runs {theirs}; "
-                    "functions can be sent only between equal minor versions. Run this program "
-                    f"with Python {access.python}, or start a cluster with this Python: "
-                    "map-reduce cluster"
-                )
-            passed_over = f"; {found.source} names a cluster that runs {theirs}"
-    access, slots = _embed(slots)
-    workers = f"{slots} worker{'s' if slots > 1 else ''}"
-    return access, f"no cluster, so this process runs its own node with {workers}{passed_over}"
-
-
-def _embed(slots: int | None) -> tuple[Access, int]:
-    """Start a node in this process; also return its number of workers."""
-    begun = embedded.begin()
-    try:
-        from map_reduce.util.machine import not_collecting
-
-        with not_collecting():  # most of it is imports, while workers start
-            from dataclasses import replace
-
-            from map_reduce.server.configs import ClusterConfig, NodeConfig
-
-            config = NodeConfig.from_environment()
-            if slots is not None:
-                config = replace(config, slots=slots)
-            access = embedded.embed(ClusterConfig.from_environment(), config, begun)
-            try:
-                _import_rest()
-            except BaseException:
-                access.close()
-                raise
-    except BaseException:  # Ctrl-C, too, must not leave worker processes behind
-        if begun is not None:
-            begun.end()
-        raise
-    return access, config.slots
-
-
-def is_of_an_engine(address: str) -> bool:
-    """Whether the address belongs to another engine: ``dask://…``, or only ``ray``."""
-    return "://" in address or address in ("dask", "ray", "spark")
-
-
-def _import_rest() -> None:
-    """Import what the first job needs while the worker processes start.
-
-    Later, if another thread of the script holds the interpreter's lock for long, each module would
-    wait for it several times.
-    """
-    import map_reduce.client.handle
-    import map_reduce.client.submission
-    import map_reduce.pickling.changes  # noqa: F401
-
-
-def _find(address: str | None) -> Found | None:
-    if address == EMBEDDED or (address is None and not may_know_a_cluster()):
-        return None
-    if address is None and _is_a_task():
-        return None  # a task would wait for a slot, and can hold the last one itself
-    from map_reduce.server.discovery import find_cluster  # mostly there is no cluster
-
-    return find_cluster(address)
-
-
-def _is_a_task() -> bool:
-    """Whether this is a worker process for which no cluster was named."""
-    from map_reduce.pickling.rebuild import HERE
-
-    return HERE.is_worker and not os.environ.get(ADDRESS_VARIABLE)
-
-
-def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
-    # Imported here because an embedded node needs no network.
-    from map_reduce.util.machine import not_collecting
-
-    with not_collecting():  # most of it is imports
-        from map_reduce.server.configs import NodeConfig
-        from map_reduce.session.cluster import connect_found
-
-        packing = bool(NodeConfig.from_environment().compression)
-        access = connect_found(found, address, certs, packing=packing)
-    with contextlib.suppress(ClusterError):
-        access.members()  # learns the other nodes, in case this one dies
-    return access
-
-
-def unfinished(jobs: Iterable[JobHandle]) -> list[JobHandle]:
-    """Return the jobs that still run, as far as the cluster tells."""
-    found = []
-    for job in list(jobs):
-        with contextlib.suppress(MapReduceError):
-            if job.is_running and job.state not in ENDED:
-                found.append(job)
-    return found
-
-
-def tell_of_lost(jobs: Iterable[JobHandle]) -> None:
-    """Warn of jobs that have not ended, because their node is about to close."""
-    for job in unfinished(jobs):
-        say(
-            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
-            "this script ends: wait for it with result(), save() or wait()"
-        )

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from map_reduce.client.inputs.kinds import local_path
+from map_reduce.client.inputs.file_listing import local_path
 from map_reduce.counters import counter
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.util import expand_path

@@ -25,7 +25,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.inputs.kinds import local_path, matches
+from map_reduce.client.inputs.file_listing import local_path
+from map_reduce.client.inputs.globbing import matches
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
@@ -61,7 +62,7 @@ from map_reduce.util.redaction import public_name
 
 if TYPE_CHECKING:
     from map_reduce.client.handle import JobHandle
-    from map_reduce.client.results.destinations import Destination
+    from map_reduce.client.results.publishing import Destination
 
 log = logging.getLogger(__name__)
 

@@ -34,7 +34,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from map_reduce.client.cluster.ring_report import RingReport, report_text
+from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages import BlockRef, GetPlace, Place
 from map_reduce.messages.identifiers import distance, identifier_of

@@ -20,7 +20,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from map_reduce.client.cluster.ring_report import RingReport, report_of_ring, report_text
+from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_report import RingReport, report_of_ring
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages.identifiers import Address

@@ -8,17 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.client.inputs.dataset import InRing
+from map_reduce.client.inputs.describe import as_several, held, read_input
 from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import lasting
-from map_reduce.client.inputs.kinds import (
-    FileInput,
-    InRing,
-    ItemInput,
-    RingInput,
-    as_several,
-    held,
-    read_input,
-)
+from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.table_warnings import warn_of_odd_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import batches_of, origin_of

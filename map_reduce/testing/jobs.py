@@ -34,7 +34,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.client.inputs.kinds import FileInput, as_several, read_input
+from map_reduce.client.inputs.describe import as_several, read_input
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.counters import Origin, counting, telling
 from map_reduce.errors import MapReduceError, shortened
 from map_reduce.files import Files

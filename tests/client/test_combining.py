@@ -8,15 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs import file_splits as text_module
-from map_reduce.client.inputs.file_splits import (
-    FILES_PER_SPLIT_MAX,
-    SPLITS_PER_SLOT,
-    file_plan,
-    shared,
-)
-from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.inputs import small_files
+from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.file_splits import SPLITS_PER_SLOT, file_plan
+from map_reduce.client.inputs.small_files import FILES_PER_SPLIT_MAX, shared
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     FileText,
@@ -41,7 +37,7 @@ def all_ways(sizes, run_ends):
     for inner in (cut for n in range(total) for cut in combinations(range(1, total), n)):
         way = [range(start, end) for start, end in pairwise((0, *inner, total))]
         if all(
-            part.stop <= run_ends[part.start] and len(part) <= file_splits.FILES_PER_SPLIT_MAX
+            part.stop <= run_ends[part.start] and len(part) <= small_files.FILES_PER_SPLIT_MAX
             for part in way
         ):
             yield way
@@ -65,7 +61,7 @@ def test_of_all_ways_the_one_with_fewest_splits_and_the_most_even(
     sizes = [size for run in runs for size in run][:9]
     run_ends = [min(end, len(sizes)) for end in run_ends_of(map(len, runs))][: len(sizes)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(file_splits, "FILES_PER_SPLIT_MAX", files_max)
+        patch.setattr(small_files, "FILES_PER_SPLIT_MAX", files_max)
         found = shared(sizes, run_ends, bytes_max, splits_min)
         ways = list(all_ways(sizes, run_ends))
     assert found in ways

@@ -11,8 +11,9 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from map_reduce.client import handle
-from map_reduce.client.handle import MISSING_S_MAX, JobHandle
+from map_reduce.client import monitor
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.monitor import MISSING_S_MAX
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
@@ -40,7 +41,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     made = Clock()
-    monkeypatch.setattr(handle, "time", made)
+    monkeypatch.setattr(monitor, "time", made)
     return made
 
 
@@ -68,7 +69,7 @@ def job_of(clock: Clock, replies: Iterator[Any]) -> JobHandle:
             raise reply
         return cast(JobStatus, reply)
 
-    job._source.status = status  # type: ignore[method-assign]
+    job._monitor._poller.status = status  # type: ignore[method-assign]
     return job
 
 
@@ -91,13 +92,13 @@ def test_silence_has_an_end(clock: Clock) -> None:
 
 def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> None:
     job = job_of(clock, iter([(10.0, Unreachable("busy"))] * 3 + [(0.0, DONE)]))
-    ask = job._source.status
+    ask = job._monitor._poller.status
 
     def status(*parts: Any, **options: Any) -> JobStatus:
         job._access.peers.silences += 1
         return ask(*parts, **options)
 
-    job._source.status = status  # type: ignore[method-assign]
+    job._monitor._poller.status = status  # type: ignore[method-assign]
     job.wait()
     assert JOB_LOST_S < clock.now_s - 110.0 < CLUSTER_SILENT_S
 

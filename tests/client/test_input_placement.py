@@ -27,7 +27,7 @@ def owners(loads, count):
     access = SimpleNamespace(blocks=blocks, records=record, peers=peers, **where)
     submission = _Submission(access, Job(len, len), 2, loads)
     for _ in range(count):
-        submission._put_input(b"a" * 100)
+        submission.put_input(b"a" * 100)
     assert len(set(put)) == count
     return [Placement(MEMBERS).owner(name) for name in put]
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs.kinds import FileInput, ItemInput, read_input
+from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
@@ -124,7 +125,7 @@ def test_a_status_that_cannot_be_had(folder, monkeypatch):
     def denied(path):
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr("map_reduce.client.inputs.kinds.os.stat", denied)
+    monkeypatch.setattr("map_reduce.client.inputs.file_listing.os.stat", denied)
     with pytest.raises(InputUnreadableError, match=r"cannot read '.*a\.txt': Permission denied"):
         read_input("a.txt")
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import item_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputTypeError
 
 

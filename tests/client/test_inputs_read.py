@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits, item_splits
 from map_reduce.client.inputs import file_splits as text_module
+from map_reduce.client.inputs import item_splits, line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
 from map_reduce.messages import BlockRef, BlockText
@@ -54,7 +54,7 @@ def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_pac
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
             patch.setattr(text_module, bound, piece_bytes)
-        patch.setattr(file_splits, "READ_BYTES", read_bytes)
+        patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):
             data = text.encode(encoding, "ignore")

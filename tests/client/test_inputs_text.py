@@ -14,10 +14,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs import file_splits as text_module
+from map_reduce.client.inputs import line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.job import Files
 from map_reduce.messages import FileTexts
@@ -69,8 +69,8 @@ def small(monkeypatch):
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(text_module, name, piece_bytes)
-    patch.setattr(file_splits, "READ_BYTES", read_bytes)
-    patch.setattr(file_splits, "BYTES_PER_THREAD_MIN", piece_bytes)
+    patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
+    patch.setattr(line_boundaries, "BYTES_PER_THREAD_MIN", piece_bytes)
 
 
 @given(
@@ -246,20 +246,20 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = text_module.line_starts
+    real = line_boundaries.line_starts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(text_module, "line_starts", shrunk)
+    monkeypatch.setattr(line_boundaries, "line_starts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         file_plan(read_input(path), 2)
 
 
 @pytest.fixture
 def four_processors(monkeypatch):
-    monkeypatch.setattr(file_splits, "processors", lambda: 4)
+    monkeypatch.setattr(line_boundaries, "processors", lambda: 4)
 
 
 def test_lines_are_counted_by_several_at_a_time(small, four_processors, tmp_path, monkeypatch):

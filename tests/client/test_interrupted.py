@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client import server_interface
+from map_reduce.client import bootstrap
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.interrupts import undisturbed
 from map_reduce.client.server_interface import ServerInterface
@@ -69,7 +69,7 @@ def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], boo
     """Whether the job is waited for, while all workers are busy."""
     node = server._access._node
     assert node is not None
-    return lambda: job._one_waiter.locked() and len(node._pool.running()) == 2
+    return lambda: job._wait_lock.locked() and len(node._pool.running()) == 2
 
 
 WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {
@@ -162,7 +162,7 @@ def test_a_job_that_nobody_waits_for_is_lost_with_a_word(
 
 def test_a_task_has_a_node_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for a slot of its cluster, while it has one itself."""
-    monkeypatch.setattr(server_interface, "may_know_a_cluster", lambda: True)
+    monkeypatch.setattr(bootstrap, "may_know_a_cluster", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)
     monkeypatch.setattr(HERE, "is_worker", True)
     with ServerInterface(slots=1, quiet=True) as server:

@@ -8,9 +8,10 @@ import xml.etree.ElementTree as ElementTree
 import pytest
 
 from map_reduce.client.inputs import snapshots
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.item_splits import item_chunks, lasting
-from map_reduce.client.inputs.kinds import read_input
-from map_reduce.client.inputs.sampling import picking
+from map_reduce.client.inputs.key_sampling import sample_for_sorting
+from map_reduce.client.inputs.reservoir import with_reservoir
 from map_reduce.client.inputs.snapshots import WATCHED
 from map_reduce.errors import InputTypeError
 
@@ -105,17 +106,17 @@ def as_seen(item):
 )
 def test_items_are_what_a_loop_sees(items):
     seen = [as_seen(item) for item in items()]
-    for source in (read_input(items()), picking([read_input(items())])[0][0]):
+    for source in (read_input(items()), with_reservoir(read_input(items()))):
         chunks = item_chunks(source, 2, 16)
         got = [as_seen(item) for chunk in chunks for item in pickle.loads(chunk.data)]
         assert got == seen
 
 
 def test_a_sample_for_sorting_is_of_what_items_were():
-    [read], picked = picking([read_input(cleared_once_handled())])
+    read = with_reservoir(read_input(cleared_once_handled()))
     for _ in item_chunks(read, 2, 16):
         pass
-    [sample] = picked()
+    [sample] = sample_for_sorting([read])
     assert all(len(value) == 2 for _, value, _, _ in pickle.loads(sample.data))
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from map_reduce.blocks.health import Health
 from map_reduce.cli.status import status_text
-from map_reduce.client.cluster.ring_report import RingReport, report_text
+from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.messages import NodeStatus, Place
 from map_reduce.messages.identifiers import Address, Member

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.progress import Bar, JobProgress
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import Bar
 from map_reduce.errors import MapError
 
 WAIT_S = 60.0

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import FileInput, read_input
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.table_warnings import LOOK_BYTES, warn_of_odd_rows
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, JsonLines

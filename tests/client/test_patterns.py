@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs.kinds import FileInput, matches, read_input
+from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.globbing import matches
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.job import Files

@@ -9,18 +9,22 @@ import msgspec
 import pytest
 
 from map_reduce import WholeFiles
-from map_reduce.client.inputs import sampling
-from map_reduce.client.inputs.kinds import RingInput, read_inputs
-from map_reduce.client.inputs.sampling import picking
+from map_reduce.client.inputs import key_sampling, reservoir
+from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.key_sampling import sample_for_sorting
+from map_reduce.client.inputs.kinds import RingInput
+from map_reduce.client.inputs.reservoir import with_reservoir
 from map_reduce.messages import PartItems
 from map_reduce.shipping.items import unpickle
 
 
 def picked(data):
     """What is read in the place of ``data``, and the records."""
-    [source], pick = picking(read_inputs(data))
+    [source] = read_inputs(data)
+    if hasattr(source, "records"):
+        source = with_reservoir(source)
     read = list(source.records) if hasattr(source, "records") else None
-    [taken] = pick()
+    [taken] = sample_for_sorting([source])
     records = unpickle(taken.data)
     pairs = [(key, value) for key, value, _, _ in records]
     assert taken.count == len(pairs)
@@ -51,7 +55,7 @@ def test_a_mapping_keeps_its_keys():
 
 
 def test_large_items_are_fewer(monkeypatch):
-    monkeypatch.setattr(sampling, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(reservoir, "BYTES_MAX", 10_000)
     _, pairs = picked(["x" * 1000] * 100)
     assert 4 <= len(pairs) <= 10
     _, pairs = picked(["x" * 100_000] * 3)
@@ -65,12 +69,12 @@ def test_lines_of_files_from_all_over(tmp_path):
     large.write_text("".join(f"line {n:07}\r\n" for n in range(300_000)))
     small.write_text("only\n")
     _, pairs = picked([large, small])
-    assert sampling.RECORDS_MAX / 2 <= len(pairs) <= sampling.RECORDS_MAX
+    assert reservoir.RECORDS_MAX / 2 <= len(pairs) <= reservoir.RECORDS_MAX
     lines = [line for _, line in pairs]
     numbers = sorted(int(line[5:]) for line in lines if line.startswith("line"))
     assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}  # none is cut
     gaps = [after - before for before, after in itertools.pairwise(numbers)]
-    assert max(gaps) < 300_000 / sampling.PLACES
+    assert max(gaps) < 300_000 / key_sampling.PLACES
     assert numbers[0] < 300
     for number, line in pairs[:100]:
         if line != "only":
@@ -80,8 +84,8 @@ def test_lines_of_files_from_all_over(tmp_path):
 @pytest.mark.parametrize("files", [1, 8])
 def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
-    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 8 * 2000)
-    monkeypatch.setattr(sampling, "BYTES_MAX", sampling.PLACES * 8 * 200)
+    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 8 * 2000)
+    monkeypatch.setattr(key_sampling, "BYTES_MAX", key_sampling.PLACES * 8 * 200)
     each = 400_000 // files
     for file in range(files):
         numbers = range(file * each, (file + 1) * each)
@@ -89,22 +93,26 @@ def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     _, pairs = picked(sorted(tmp_path.iterdir()))
     numbers = sorted(int(line) for _, line in pairs)
     assert max(after - before for before, after in itertools.pairwise([*numbers, 400_000])) <= 2000
-    assert len(numbers) <= sampling.RECORDS_MAX
+    assert len(numbers) <= reservoir.RECORDS_MAX
 
 
 def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 40_000)
+    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 40_000)
     (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
     _, pairs = picked(tmp_path / "a.txt")
-    assert sampling.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * sampling.BYTES_MAX
+    assert (
+        key_sampling.BYTES_MAX / 2
+        < sum(len(line) for _, line in pairs)
+        < 2 * key_sampling.BYTES_MAX
+    )
 
 
 def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
-    monkeypatch.setattr(sampling, "PARTITION_INPUT_BYTES", 100_000)
-    for number in range(2 * sampling.PLACES):
+    monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 100_000)
+    for number in range(2 * key_sampling.PLACES):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
     _, pairs = picked(WholeFiles(str(tmp_path / "*.txt")))
-    assert len(pairs) == sampling.PLACES
+    assert len(pairs) == key_sampling.PLACES
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):
@@ -125,10 +133,9 @@ def test_picking_skips_unreadable_and_empty_files(tmp_path):
 
 def test_of_what_lies_in_the_ring_a_few_splits(tmp_path):
     splits = tuple(PartItems(b"", None, number) for number in range(100))
-    sources, pick = picking([RingInput(splits), *read_inputs([1, 2])])
-    assert sources[0] == RingInput(splits)
+    sources = [RingInput(splits), *map(with_reservoir, read_inputs([1, 2]))]
     assert list(sources[1].records) == [1, 2]
-    *taken, items = pick()
+    *taken, items = sample_for_sorting(sources)
     assert [split.count for split in taken] == list(range(0, 100, 13))
     assert items.count == 2
 
@@ -150,6 +157,6 @@ def test_many_files_are_not_compared_with_one_another(tmp_path):
         (tmp_path / f"{number}.txt").write_text(f"{number}\n")
     [files] = read_inputs(str(tmp_path / "*.txt"))
     paths = tuple(map(Path, files.paths))
-    [taken] = picking([msgspec.structs.replace(files, paths=paths)])[1]()
+    [taken] = sample_for_sorting([msgspec.structs.replace(files, paths=paths)])
     assert taken.count > 10
     assert compared < 10 * len(paths)

@@ -14,7 +14,7 @@ pytest.importorskip("moto", reason="of the extra test")
 from loopback_only import loopback_only, refusing
 from store_servers import SECRET, S3Server, nothing_kept, s3_server
 
-from map_reduce.client.results import destinations
+from map_reduce.client.results import object_store
 from map_reduce.client.results import save as saving
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
@@ -33,7 +33,7 @@ def server() -> Iterator[S3Server]:
 
 @pytest.fixture
 def s3(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(destinations, "STILL_S", 0)
+    monkeypatch.setattr(object_store, "STILL_S", 0)
     yield server
     for name in server.files.find("books"):
         server.files.rm_file(name)
@@ -64,7 +64,7 @@ def test_a_file_for_each_key(s3: S3Server) -> None:
 
 
 def test_large_files_are_sent_in_pieces(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(destinations, "PIECE_BYTES", 5 << 20)
+    monkeypatch.setattr(object_store, "PIECE_BYTES", 5 << 20)
     [address] = saved(s3, [[[("a", "x" * (12 << 20))]]])
     assert s3.files.cat_file(address) == b"a\t" + b"x" * (12 << 20) + b"\n"
 
@@ -84,14 +84,14 @@ def test_a_failed_save_leaves_no_files(s3: S3Server, error: type[BaseException])
 def test_a_failure_while_files_get_their_names_leaves_nothing(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit = destinations.InStore._commit
+    commit = object_store.InStore._commit
 
-    def some(bucket: destinations.InStore, name: str) -> None:
+    def some(bucket: object_store.InStore, name: str) -> None:
         if name.endswith("2.txt"):
             raise OSError(f"no, {SECRET}")
         commit(bucket, name)
 
-    monkeypatch.setattr(destinations.InStore, "_commit", some)
+    monkeypatch.setattr(object_store.InStore, "_commit", some)
     with pytest.raises(OutputError, match=r"cannot save results in s3://books/out: no, …"):
         saved(s3)
     assert found(s3) == {}

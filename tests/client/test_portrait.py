@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.dashboard.views import failure_of, time_left
+from map_reduce.client.dashboard.time_left import time_left
+from map_reduce.client.dashboard.views import failure_of
 from map_reduce.errors import MapError
 from map_reduce.execution.failures import Stopped
 from map_reduce.messages import AttemptId, Failure, PaceMark, Progress

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.progress import GAP_S_MAX, Bar, JobProgress, TimeSeen
+from map_reduce.client.progress import GAP_S_MAX, JobProgress, TimeSeen
+from map_reduce.client.progress_bar import Bar
 from map_reduce.messages import Progress
 
 

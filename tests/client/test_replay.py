@@ -12,7 +12,8 @@ from types import TracebackType
 import pytest
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.history.records import past_jobs, scripts_memory
+from map_reduce.client.history.listing import past_jobs
+from map_reduce.client.history.sources import scripts_memory
 from map_reduce.errors import ConfigError, JobError, MapError, ReduceError
 
 WAIT_S = 60.0

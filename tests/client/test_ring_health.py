@@ -12,7 +12,9 @@ import pytest
 from map_reduce.blocks.health import ArcHealth, Health
 from map_reduce.cli import health as commands
 from map_reduce.cli.health import ping, ring, status_of
-from map_reduce.client.cluster.ring_report import RingReport, findings_of, report_text
+from map_reduce.client.cluster.findings import findings_of
+from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
 from map_reduce.messages.identifiers import Address, Member

@@ -11,8 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import file_splits, sampling
-from map_reduce.client.inputs.kinds import RingInput, read_inputs
-from map_reduce.client.inputs.sampling import picking, sample_of
+from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.key_sampling import sample_for_sorting
+from map_reduce.client.inputs.kinds import RingInput
+from map_reduce.client.inputs.sampling import sample_of
 from map_reduce.errors import InputTypeError
 from map_reduce.job import Files
 from map_reduce.messages import InlineItems
@@ -139,9 +141,7 @@ def test_a_sample_to_be_sorted_gives_records_of_its_own(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("".join(f"line {n}\n" for n in range(10)))
     sample = sample_of([in_ring(5), *read_inputs(path)], 1.0, SLOTS, PER_CHUNK)
-    read, pick = picking([sample])
-    assert read == [sample]
-    of_ring, of_text = pick()
+    of_ring, of_text = sample_for_sorting([sample])
     assert of_ring == sample.pieces[0]
     lines = [(n, f"line {n}", str(path), n) for n in range(10)]
     assert sorted(pickle.loads(of_text.data)) == lines

@@ -15,7 +15,8 @@ import pytest
 from message_samples import sample
 
 from map_reduce.cli.status import status_json, status_text
-from map_reduce.client.cluster.status import ClusterStatus, _is_there
+from map_reduce.client.cluster.status import ClusterStatus
+from map_reduce.client.cluster.stop import _is_there
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.node import Node

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from map_reduce.client.dashboard.script_source import ScriptsShown
 from map_reduce.client.dashboard.server import PageServer
-from map_reduce.client.dashboard.sources import ScriptsShown
 from map_reduce.client.dashboard.views import large_ring_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.job import Options

@@ -12,14 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from map_reduce.client.dashboard.server import (
-    FRESH_S,
-    KEPT_MAX,
-    SESSION_HEADER,
-    Doors,
-    PageServer,
-    SharedAnswers,
-)
+from map_reduce.client.dashboard.auth import KEPT_MAX, Doors
+from map_reduce.client.dashboard.cache import FRESH_S, SharedAnswers
+from map_reduce.client.dashboard.server import SESSION_HEADER, PageServer
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 
 TEXT = '</script><img src=x onerror="alert(1)"> & \u202e \ud800'

@@ -13,9 +13,9 @@ from typing import cast
 import pytest
 from memory_ring import MemoryRing
 
-from map_reduce.client import submission as acceptance
+from map_reduce.client import acceptance
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job

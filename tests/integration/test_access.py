@@ -18,7 +18,9 @@ from certificate_folders import AUTHORITY, FOREIGN_AUTHORITY, make_folder
 from message_samples import sample
 
 from map_reduce.cli.entry_point import main
-from map_reduce.client.cluster.status import cluster_status, open_cluster, stop_cluster
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.status import cluster_status
+from map_reduce.client.cluster.stop import stop_cluster
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import Submitted

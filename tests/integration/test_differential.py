@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sequential import comparable, run_sequentially
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
 from map_reduce.util.ordering import in_order

@@ -11,7 +11,7 @@ from memory_ring import MemoryRing
 from map_reduce import Options
 from map_reduce.blocks.store import DiskSpace
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import JobLostError
 from map_reduce.job import Job

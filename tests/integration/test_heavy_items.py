@@ -14,7 +14,7 @@ import pytest
 from sequential import run_sequentially
 
 from map_reduce import Job, JobHandle, ServerInterface, counter
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.session.cluster import Access
 

@@ -17,8 +17,10 @@ from map_reduce import Csv, Files, Options, ServerInterface, origin, reducers
 from map_reduce.cli import entry_point
 from map_reduce.client import server_interface
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.kinds import FileInput, files_of, read_input
-from map_reduce.client.inputs.sampling import picked_lines
+from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.flags import files_of
+from map_reduce.client.inputs.key_sampling import picked_lines
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
 from map_reduce.execution.batches import batches_of
 from map_reduce.messages import BlockRef, BlockText, Split

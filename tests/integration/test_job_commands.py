@@ -147,7 +147,9 @@ def test_a_job_is_cancelled_though_its_program_releases_it_at_once(
         return told
 
     monkeypatch.setattr(JobSource, "tell", tell_and_release)
-    monkeypatch.setattr(JobHandle, "release", lambda job: tell(job._source, ReleaseJob(job.id)))
+    monkeypatch.setattr(
+        JobHandle, "release", lambda job: tell(job._monitor._poller, ReleaseJob(job.id))
+    )
     assert command("cancel", job.id[:8]) == f"job {job.id[:8]} (mistake) is cancelled\n"
 
 

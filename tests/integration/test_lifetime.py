@@ -14,7 +14,7 @@ from memory_ring import MemoryRing
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable

@@ -15,8 +15,9 @@ from memory_ring import MemoryRing
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.cli.entry_point import main
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.history.records import all_jobs, record_of
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.history.listing import all_jobs
+from map_reduce.client.history.records import record_of
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ConfigError, JobLostError, MapError, ProtocolError
 from map_reduce.job import Job

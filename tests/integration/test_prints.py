@@ -16,7 +16,7 @@ from memory_ring import MemoryRing
 
 from map_reduce import ServerInterface
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import MapError
 from map_reduce.job import Job

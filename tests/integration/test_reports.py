@@ -7,7 +7,8 @@ import threading
 import pytest
 
 from map_reduce.client.cluster.jobs import jobs_of
-from map_reduce.client.explain import Sizes, size_text, time_text
+from map_reduce.client.explain import Sizes
+from map_reduce.client.formatting import size_text, time_text
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.messages import Spread
 

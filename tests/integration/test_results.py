@@ -10,7 +10,7 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce import Options, ServerInterface, reducers
-from map_reduce.client.results.destinations import InFolder
+from map_reduce.client.results.folder import InFolder
 from map_reduce.errors import (
     BadKeyError,
     ConfigError,

@@ -12,7 +12,7 @@ import pytest
 from sequential import run_sequentially
 
 from map_reduce import Job, JobHandle, Options, Skip, counter
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.submission import submit
 from map_reduce.counters import counting
 from map_reduce.errors import BadRecordsError, CounterError, MapError, TaskTimeoutError

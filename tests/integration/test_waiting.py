@@ -17,7 +17,7 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.kinds import read_inputs
+from map_reduce.client.inputs.describe import read_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.job import Job

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 
-from map_reduce.client.history.logs import LivePrints, Unrepeated
+from map_reduce.client.task_output import LivePrints, Unrepeated
 from map_reduce.jobs.executor import output
 from map_reduce.jobs.executor.output import TaskOutputs
 from map_reduce.messages import GetOutput, WrittenLine

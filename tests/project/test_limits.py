@@ -16,8 +16,8 @@ import psutil
 import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.inputs.splitter import Cut, Cutter
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter

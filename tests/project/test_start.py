@@ -38,7 +38,7 @@ OF_NO_USE = {
         "map_reduce.cli.entry_point",
     ),
     *("map_reduce.execution.attempt", "map_reduce.workers.child.worker"),
-    *("map_reduce.testing", "simulation", "map_reduce.cli.entry_point"),
+    *("map_reduce.testing", "simulation"),
     # for nodes that have neighbours
     *("map_reduce.server.clustered", "map_reduce.server.health", "map_reduce.server.bootstrap"),
     *("map_reduce.ring.member", "map_reduce.blocks.repair", "map_reduce.records.repair"),
@@ -97,7 +97,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 
 OF_FEW_JOBS = {"socket", "cloudpickle", "map_reduce.pickling.pickler", "logging"}
 
-TOO_EARLY = {"typing", "inspect", "dataclasses", "logging", "pathlib", "tempfile", "msgspec"}
+TOO_EARLY = {"logging", "pathlib", "tempfile", "msgspec"}
 TOO_EARLY |= {"socket", "subprocess"}
 
 

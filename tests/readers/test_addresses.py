@@ -30,8 +30,9 @@ from store_servers import (
 )
 
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
-from map_reduce.client.inputs.kinds import FileInput, read_input
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
     InputChangedError,

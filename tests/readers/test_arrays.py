@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from test_rows import records
 from test_text_as_it_is import records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError, InputUnreadableError
 from map_reduce.execution.batches import Unread
 from map_reduce.job import JsonArray

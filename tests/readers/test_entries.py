@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from test_rows import records
 from test_text_as_it_is import records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import ConfigError, InputEncodingError
 from map_reduce.job import TextRecords, WholeFiles
 from map_reduce.readers.lines import Undecodable

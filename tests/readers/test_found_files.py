@@ -21,8 +21,9 @@ from loopback_only import loopback_only
 from pyarrow import feather, parquet
 from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
 
+from map_reduce.client.inputs.describe import read_input, read_inputs
 from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
-from map_reduce.client.inputs.kinds import FileInput, read_input, read_inputs
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Csv, Files, Parquet, WholeFiles

@@ -13,9 +13,9 @@ from loopback_only import loopback_only
 from store_servers import nothing_kept
 
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
-from map_reduce.client.results import destinations
+from map_reduce.client.results import object_store
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
@@ -77,7 +77,7 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
 
     def parts() -> Iterator[Any]:
         yield [[("a", 1)]]
-        yield [[("b", "x" * destinations.PIECE_BYTES)]]
+        yield [[("b", "x" * object_store.PIECE_BYTES)]]
         assert files.find("books") == []
 
     files = fsspec.filesystem(
@@ -86,6 +86,6 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
     saved = save(parts(), place_of("gs://books/out", storage_options), "text")
     assert saved == ["gs://books/out/part-00000.txt", "gs://books/out/part-00001.txt"]
     assert files.cat_file("books/out/part-00000.txt") == b"a\t1\n"
-    assert files.size("books/out/part-00001.txt") == destinations.PIECE_BYTES + 3
+    assert files.size("books/out/part-00001.txt") == object_store.PIECE_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         place_of("gs://books/out", storage_options).check()

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from test_text_as_it_is import records_of, shrink
 
-from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs import file_splits, growing_files
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError
 from map_reduce.job import Files
 from map_reduce.server.node import sees
@@ -114,7 +114,7 @@ def test_a_line_that_is_being_written_is_read_whole(
                 more.write("ge 200\nGET /pag")
         return status
 
-    monkeypatch.setattr(file_splits.os, "fstat", growing)
+    monkeypatch.setattr(growing_files.os, "fstat", growing)
     plan = plan_of(log)
     monkeypatch.undo()
     assert lines_of(plan) == ["GET /page 200"] * 2

@@ -22,8 +22,8 @@ from test_text_as_it_is import records_of
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError

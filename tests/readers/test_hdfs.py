@@ -20,8 +20,8 @@ from store_servers import HdfsServer, nothing_kept, web_server
 from test_text_as_it_is import records_of
 
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.job import Csv
 from map_reduce.messages import Split

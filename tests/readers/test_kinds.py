@@ -8,8 +8,9 @@ import pytest
 from input_samples import SAMPLES, kinds_of_files
 
 import map_reduce
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import FileInput, read_input
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batches import Unread, batches_of
 from map_reduce.files import INPUT_FORMATS, Files
 from map_reduce.readers.lines import Undecodable

@@ -19,8 +19,8 @@ import pytest
 from test_text_as_it_is import records
 
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import Unread, batches_of, name_of
 from map_reduce.messages import TextFormat

@@ -19,10 +19,11 @@ import pytest
 from test_rows import records
 from test_text_as_it_is import blocks, records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.kinds import ItemInput, read_input
-from map_reduce.client.inputs.sampling import picked_rows
+from map_reduce.client.inputs.key_sampling import picked_rows
+from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.job import Files, Parquet
 from map_reduce.readers import tables

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import TextBlock, file_blocks
-from map_reduce.client.inputs.kinds import FileInput, read_input
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.sampling import sample_of
 from map_reduce.errors import InputTypeError, InputUnreadableError
 from map_reduce.job import Files

@@ -10,8 +10,8 @@ import pytest
 from test_rows import records
 from test_text_as_it_is import records_of
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import Unread
 from map_reduce.job import Csv, Files, JsonArray, JsonLines, Parquet

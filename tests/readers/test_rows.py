@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_text_as_it_is import blocks, records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
 from map_reduce.execution.batches import Unread, batches_of, name_of
 from map_reduce.job import Csv, Files, JsonLines

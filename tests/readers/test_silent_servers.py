@@ -16,8 +16,8 @@ import fsspec
 from loopback_only import loopback_only
 from store_servers import nothing_kept
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import InputUnreadableError, OutputError
 from map_reduce.execution.batches import batches_of

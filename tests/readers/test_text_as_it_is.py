@@ -12,10 +12,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits
 from map_reduce.client.inputs import file_splits as text_module
+from map_reduce.client.inputs import line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError
 from map_reduce.execution.batches import batches_of
 from map_reduce.job import Files
@@ -47,7 +47,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None:
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(text_module, name, split_bytes)
-    patch.setattr(file_splits, "READ_BYTES", read_bytes)
+    patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
     patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
 
 

@@ -13,7 +13,7 @@ import pytest
 from message_samples import sample
 
 from map_reduce import ServerInterface
-from map_reduce.client.dashboard.sources import ScriptsShown
+from map_reduce.client.dashboard.script_source import ScriptsShown
 from map_reduce.errors import JobLostError
 from map_reduce.jobs.executor.output import TaskOutputs
 from map_reduce.messages import (

@@ -21,8 +21,9 @@ from loopback_only import loopback_only, refusing
 from store_servers import WebServer, nothing_kept, web_server
 
 from map_reduce import Csv, Files, Job
-from map_reduce.client.history.records import past_jobs, remembered
-from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.history.listing import past_jobs
+from map_reduce.client.history.sources import remembered
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.results.destinations import place_of
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.history import NEW, History, encoded

@@ -26,10 +26,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import maps, reducers
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.kinds import read_input
-from map_reduce.client.inputs.sampling import picked_rows
+from map_reduce.client.inputs.key_sampling import picked_rows
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
@@ -335,7 +335,7 @@ def test_the_sample_of_a_frame_has_no_bad_records() -> None:
 
 IN_A_NEW_PROCESS = """
 import sys
-from map_reduce.client.inputs.kinds import read_input
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.job import Parquet
 from map_reduce.execution.batches import batches_of

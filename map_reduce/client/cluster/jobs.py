@@ -1,12 +1,13 @@
-"""Lists the jobs of a cluster, and finds one by its id."""
+"""Lists the jobs of a cluster, by merging the answers of all its nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from map_reduce.client.cluster.status import ask_nodes, missed
+from map_reduce.client.cluster.status import ask_nodes
 from map_reduce.client.explain import JobReport
+from map_reduce.client.formatting import SHORT, missed, printable
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -20,9 +21,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Access
-
-# ----------------------------------------------------------------------
-# Combine the answers of all nodes into a list of the cluster's jobs.
 
 
 @dataclass(frozen=True)
@@ -111,13 +109,9 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
 
 
 CANDIDATES_MAX = 10
-SHORT = 8
+
+
 ID_LENGTH = 64
-
-
-def short(job_id: str) -> str:
-    """Return the beginning of an id, long enough for people to distinguish jobs."""
-    return job_id[:SHORT]
 
 
 def find_job(access: Access, beginning: str) -> str:
@@ -168,9 +162,3 @@ def whole_id(
         f"{beginning!r} is the beginning of {len(jobs)} jobs; write more of the id: "
         f"{', '.join(named[:CANDIDATES_MAX])}{more}"
     )
-
-
-def printable(text: str) -> str:
-    """Replace characters that could move a terminal's cursor, because others choose the names of
-    jobs."""
-    return "".join(letter if letter.isprintable() else "?" for letter in text)

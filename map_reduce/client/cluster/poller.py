@@ -9,7 +9,6 @@ from functools import partial
 
 import msgspec
 
-from map_reduce import errors
 from map_reduce.errors import (
     ClusterError,
     JobLostError,
@@ -22,7 +21,6 @@ from map_reduce.messages import (
     Busy,
     CancelJob,
     Done,
-    Failure,
     GetJob,
     JobStatus,
     NoJob,
@@ -31,10 +29,10 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.lookup import replica_group
 from map_reduce.session.cluster import Access
-from map_reduce.shipping.items import unpickle
 
 LATER_S, LATER_S_MAX = 0.02, 0.5
 """Pause before the next round if all nodes answered that they do not know yet; it grows."""
+
 
 BUSY_S_MAX = 30.0
 
@@ -194,28 +192,3 @@ class JobSource:
             line = self._access.locate(identifier_of(self._job_id)) if line else ()
         for member in replica_group(line, self._access.cluster.replicas):
             yield member.address
-
-
-# ----------------------------------------------------------------------
-# Turn a failure that was sent as data back into an exception.
-
-
-def error_of(failure: Failure) -> errors.MapReduceError:
-    """Return the exception for a failure, with the user's own exception as its cause if it has
-    one."""
-    kind = getattr(errors, failure.kind, None)
-    if not (isinstance(kind, type) and issubclass(kind, errors.MapReduceError)):
-        return errors.JobError(f"{failure.kind}: {failure.message}")
-    if issubclass(kind, errors.UserCodeError):
-        return errors.with_type_of(kind, failure.message, _original(failure))
-    return kind(failure.message)
-
-
-def _original(failure: Failure) -> BaseException | None:
-    if not failure.exception:
-        return None
-    try:
-        original = unpickle(failure.exception)
-    except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
-        return None
-    return original if isinstance(original, BaseException) else None

@@ -1,308 +1,64 @@
-"""Serves a web page about jobs on loopback, to users with its link.
+"""Serves the dashboard over HTTP on loopback, to users who have its link.
 
-    browser ──▶ PageServer ──▶ Doors       who can ask
+    browser ──▶ DashboardServer ──▶ SessionStore       who can ask
                     │
-                    └────────▶ SharedAnswers ──▶ Shown, which asks the cluster
+                    └─────────────▶ ResponseCache ──▶ DataSource, which asks the cluster
 
-``Shown`` answers questions about jobs (``client/dashboard/sources.py``). The page gets all data about the
-cluster from these answers. For nodes, it is a client like any other.
+The page gets all its data from the source. For nodes, the source is a client like any other.
+
+All addresses are relative, and all requests are plain and answered at once. So a proxy can
+serve the page under any path.
 """
 
 from __future__ import annotations
 
 import gzip
-import hashlib
 import json
 import logging
-import secrets
-import threading
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib import resources
-from typing import Any, NamedTuple, Protocol
-from urllib.parse import urlsplit
+from typing import Any, NamedTuple
 
-from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.client.dashboard.auth import Doors, host_name
+from map_reduce.client.dashboard.cache import WAIT_S_MAX, SharedAnswers, Shown
 from map_reduce.util.web_server import WebServer
-
-# All addresses are relative, and all requests are plain and answered at once. So a proxy can
-# serve the page under any path.
-#
-# **Access.** A link ends in ``#`` and a key. Browsers never send that part, so it is in no log,
-# and no proxy sees it. The page's script sends the key once, and gets a *session* for it. The
-# script stores the session for its own address, including the port. Cookies are not used: a
-# browser would send them to every other server on this host, and also with requests from other
-# sites.
-#
-# The browser's headers must also be right. The requested host must be this one (otherwise another
-# site's domain that points here could read the page), and the request must come from the page
-# itself.
-#
-# **Answers are shared.** The cluster is asked only if a page wants an answer and the last one is
-# old. Other pages then get the same answer. So fifty pages cost the cluster as much as one, and
-# no page costs nothing. The more work an answer needs, the longer it is used. So the questions
-# need only a small share (``SHARE_MAX``) of a processor, here and on the node that answers.
-
 
 log = logging.getLogger(__name__)
 
-# ------------------------------------------------------------------ answers for all pages
-
-
-FRESH_S = 1.0
-"""How long an answer is used at least."""
-
-SHARE_MAX = 0.02
-HELD_S_MAX = 5.0
-QUESTIONS_MAX = 200
-"""How many questions' answers are kept."""
-
-OPEN_S = 3.0
-"""A page that has asked this recently is still open, and will ask again soon."""
-
-WAIT_S_MAX = 30.0
-"""How long to wait for the first answer to a question that another page has asked."""
-
-
-class Shown(Protocol):
-    """The source of the page's data. Safe to use from many threads."""
-
-    def answer(self, question: str) -> Any:
-        """Answer a question with plain values, for JSON.
-
-        Args:
-            question: for example ``jobs``, ``ring`` or ``job/0123…``.
-
-        Raises:
-            KeyError: there is no such question.
-            MapReduceError: the question cannot be answered; the error says why.
-        """
-
-
-class Told(NamedTuple):
-    """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
-
-    packed: bytes
-    tag: str
-
-
-class _Question:
-    def __init__(self) -> None:
-        self.asking = threading.Lock()
-        self.told: Told | None = None
-        self.values: Any = None  # the last ones without a problem
-        self.until_s = 0.0
-        self.sent_s = -OPEN_S
-        self.sent = threading.Event()
-
-
-class SharedAnswers:
-    """The answers for all pages. Safe to use from many threads.
-
-    Args:
-        now_s: monotonic seconds.
-        worked_s: the processor time of the asking thread, in seconds.
-    """
-
-    def __init__(
-        self,
-        shown: Shown,
-        now_s: Callable[[], float] = time.monotonic,
-        worked_s: Callable[[], float] = time.thread_time,
-    ) -> None:
-        self._shown = shown
-        self._now_s = now_s
-        self._worked_s = worked_s
-        self._lock = threading.Lock()
-        self._questions: OrderedDict[str, _Question] = OrderedDict()
-
-    def get(self, question: str) -> Told:
-        """``{"values": …, "problem": ""}``. If there is a problem, the values are the last ones.
-
-        Raises:
-            KeyError: there is no such question.
-        """
-        with self._lock:
-            about = self._questions.setdefault(question, _Question())
-            self._questions.move_to_end(question)
-            if len(self._questions) > QUESTIONS_MAX:
-                self._questions.popitem(last=False)
-        if about.told is not None and self._now_s() < about.until_s:
-            return about.told
-        if about.asking.acquire(timeout=0 if about.told is not None else WAIT_S_MAX):
-            try:
-                if about.told is None or self._now_s() >= about.until_s:
-                    self._ask(question, about)
-            finally:
-                about.asking.release()
-        return about.told or _told(
-            None, "the cluster has not answered yet; this page asks again", False
-        )
-
-    def was_sent(self, question: str) -> None:
-        """Note that a page has received the answer."""
-        with self._lock:
-            about = self._questions.get(question)
-        if about is not None:
-            about.sent_s = self._now_s()
-            about.sent.set()
-
-    def last_words(self, patience_s: float) -> None:
-        """Let open pages see the end: wait until each recent question has been answered once
-        more."""
-        until_s = self._now_s() + patience_s
-        with self._lock:
-            open_ones = [
-                about for about in self._questions.values() if self._now_s() - about.sent_s < OPEN_S
-            ]
-        for about in open_ones:
-            about.until_s = 0.0
-            about.sent.clear()
-        for about in open_ones:
-            about.sent.wait(max(0.0, until_s - self._now_s()))
-
-    def _ask(self, question: str, about: _Question) -> None:
-        before_s, problem, gone = self._worked_s(), "", False
-        try:
-            about.values = self._shown.answer(question)
-        except KeyError:
-            with self._lock:
-                self._questions.pop(question, None)
-            raise
-        except MapReduceError as error:
-            problem, gone = str(error), not isinstance(error, ClusterError)
-        except Exception as error:  # a defect in this library: the page reports it and continues
-            log.exception("the dashboard cannot answer %s", question)
-            problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        about.told = _told(about.values, problem, gone)
-        rest_s = (self._worked_s() - before_s) / SHARE_MAX
-        about.until_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
-
-
-def _told(values: Any, problem: str, gone: bool) -> Told:
-    """Encode an answer. ``gone``: repeating the question would be useless."""
-    text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
-    data = text.encode("ascii")
-    return Told(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])
-
-
-KEY_BYTES = 32
-KEPT_MAX = 200
-"""How many unused links, and how many sessions, are kept. The longest unused are dropped first."""
-
-LOOPBACK = frozenset({"127.0.0.1", "localhost", "::1"})
-
-
-class Headers(Protocol):
-    """The headers of a request. Names can be in upper or lower case."""
-
-    def get(self, name: str, /) -> str | None: ...
-
-
-class Doors:
-    """The valid links and sessions. Safe to use from many threads.
-
-    Args:
-        host_names: names under which a proxy serves the page, besides those of loopback.
-    """
-
-    def __init__(self, host_names: Iterable[str] = ()) -> None:
-        self._named = frozenset(name.lower().strip("[]") for name in host_names)
-        self._lock = threading.Lock()
-        self._links: OrderedDict[bytes, None] = OrderedDict()
-        self._sessions: OrderedDict[bytes, None] = OrderedDict()
-
-    def new_key(self) -> str:
-        """A new key for a link, which works once."""
-        return self._make(self._links)
-
-    def enter(self, key: str) -> str | None:
-        """Exchange a link's key for a session. Returns None if it is invalid or was used before."""
-        with self._lock:
-            if self._links.pop(_digest(key), key) is not None:
-                return None
-        return self._make(self._sessions)
-
-    def knows(self, session: str) -> bool:
-        with self._lock:
-            is_known = _digest(session) in self._sessions
-            if is_known:
-                self._sessions.move_to_end(_digest(session))
-            return is_known
-
-    def _make(self, kept: OrderedDict[bytes, None]) -> str:
-        key = secrets.token_urlsafe(KEY_BYTES)
-        with self._lock:
-            kept[_digest(key)] = None
-            if len(kept) > KEPT_MAX:
-                kept.popitem(last=False)
-        return key
-
-    def refusal(self, headers: Headers, *, opens_page: bool) -> str | None:
-        """Why a request must be refused whatever its session, or None.
-
-        Args:
-            opens_page: whether it only opens the page, which has no data: other sites can do so.
-        """
-        host = headers.get("Host") or ""
-        if host_name(host) not in LOOPBACK | self._named:
-            return (
-                f"this page does not accept the host name {host_name(host)[:100]!r}. If a proxy "
-                "serves it under that name, start the dashboard with --host-name"
-            )
-        if opens_page:
-            return None
-        site = headers.get("Sec-Fetch-Site")
-        if site is not None:
-            return None if site == "same-origin" else "requests from other sites are not allowed"
-        origin = headers.get("Origin")
-        if origin is None or urlsplit(origin).netloc.lower() == host.lower():
-            return None
-        return (
-            None
-            if host_name(urlsplit(origin).netloc) in self._named
-            else "requests from other sites are not allowed"
-        )
-
-
-def _digest(key: str) -> bytes:
-    """The digest to look up, so that the time of a look-up reveals nothing about the key."""
-    return hashlib.sha256(key.encode("utf-8", "replace")).digest()
-
-
-def host_name(host: str) -> str:
-    """The name without the port, in lower case; "" if it is invalid."""
-    try:
-        return urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return ""
-
-
-# ------------------------------------------------------------------ the server
-
 
 HOST = "127.0.0.1"
+
+
 REQUESTS_MAX = 200
 """Open connections at a time. If a page's request is ended, the page asks again."""
 
+
 PATIENCE_S = 10.0
+
+
 REQUEST_S_MAX = WAIT_S_MAX + 2 * PATIENCE_S
 """The time limit for a request to arrive, to be answered, and for its answer to be read."""
+
 
 STAYS_S = 30.0
 """How long a page can reuse a connection, which makes requests three times as fast. It is less than
 REQUEST_S_MAX."""
 
+
 BODY_BYTES_MAX = 1000
+
+
 SENT_TOGETHER_BYTES = 1 << 17
 """Answers up to this size are sent in one piece with their headers, which is faster."""
 
+
 SESSION_HEADER = "X-Map-Reduce-Session"
 """A custom header: other sites cannot make a browser send it."""
+
 
 KINDS = {
     "html": "text/html; charset=utf-8",
@@ -310,6 +66,7 @@ KINDS = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
+
 
 HEADERS = {
     "Content-Security-Policy": (

@@ -1,24 +1,16 @@
-"""Open the page about jobs, for a program that uses a cluster and for ``map-reduce dashboard``.
+"""Fetches the dashboard's data from a cluster, with few requests.
 
-The page's data comes from a cluster, with few requests, and from this user's scripts. The list of
-jobs and the picture of a large ring come from the status of each node. At most ``ASKED_MAX`` nodes
-are asked at a time, those with the oldest answers first; so a ring of a thousand is shown as it was
-over the last few rounds. Only a job's master is asked about the job.
+The list of jobs and the picture of a large ring come from the status of each node. At most
+``ASKED_MAX`` nodes are asked at a time, those with the oldest answers first; so a ring of a
+thousand is shown as it was over the last few rounds. Only a job's master is asked about the job.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
-import sys
-import tempfile
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
-from html import escape
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -26,19 +18,17 @@ import msgspec
 from map_reduce.client.cluster.jobs import latest_of, lines_of
 from map_reduce.client.cluster.poller import JobSource
 from map_reduce.client.cluster.ring_report import report_of_ring
-from map_reduce.client.cluster.status import missed, open_cluster
-from map_reduce.client.dashboard.server import PageServer, Shown
 from map_reduce.client.dashboard.views import job_of, large_ring_of, line_of, line_of_past, ring_of
-from map_reduce.client.history.logs import JobLog, LogLine, Unrepeated, task_of
-from map_reduce.client.history.records import (
+from map_reduce.client.formatting import missed
+from map_reduce.client.history.logs import JobLog, LogLine
+from map_reduce.client.history.records import as_past
+from map_reduce.client.history.sources import (
     ClusterMemory,
     Memory,
-    as_past,
     past_lines,
     remembered,
-    scripts_memory,
 )
-from map_reduce.errors import ClusterError, ConfigError, JobLostError, NoNodeError
+from map_reduce.errors import ClusterError, JobLostError
 from map_reduce.messages import (
     ENDED,
     Figures,
@@ -54,42 +44,51 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, command_here, look
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, scripts_folder, state_folder
-
-# ------------------------------------------------------------------ what the page shows
-
 
 ASKED_MAX = 100
+
 
 ROUND_S_MAX = 2.0
 """Silent nodes take time; a round ends after this, so that the others need not wait for them."""
 
+
 RENEW_S = 1.5
 """Time between two rounds. Pages ask every two seconds."""
+
 
 SMALL_RING = 64
 """In a ring of at most this size, all nodes are asked for every detail."""
 
+
 JOBS_SHOWN_MAX = 200
+
+
 RUNS_MAX = 10
+
+
 PRINTS_MAX = 20
+
+
 LINES_MAX = 500
+
 
 LINE_MAX = 1000
 """Limits for printed lines: jobs, latest lines of each job, and characters of a line."""
 
+
 ON_TERMINAL = "they are printed on the terminal of the script"
+
 
 PAST_S = 5.0
 """Pause between two requests for jobs that have ended."""
 
-SEEN_MAX = 200
-"""Jobs that are remembered after their script has ended."""
 
 SOURCES_MAX = 200
+
+
 ADD_UP_S_MAX, LIST_S_MAX = 20.0, 5.0
+
 
 MASTER_SHARE_MAX = 0.005
 """To add up the cost of a job, and to list its tasks, the master needs time in proportion to them.
@@ -357,194 +356,3 @@ def _next_question_s(begun_s: float, pause_s_max: float) -> float:
     """When to ask the master again for what has taken it the time since then."""
     now_s = time.monotonic()
     return now_s + min(pause_s_max, (now_s - begun_s) / MASTER_SHARE_MAX)
-
-
-# ----------------------------------------------------------------------
-# Jobs that run inside this user's scripts, beside those of a cluster.
-
-
-class ScriptsShown:
-    """Jobs inside scripts, and those of a cluster if there is one (the port ``Shown``)."""
-
-    def __init__(self, cluster: Shown | None) -> None:
-        self._cluster = cluster
-        self._lock = threading.Lock()
-        self._past = Past(scripts_memory())
-        self._seen: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
-        self._printed: dict[str, JobPrints] = {}
-
-    def answer(self, question: str) -> Any:
-        kind, _, about = question.partition("/")
-        if question == "jobs":
-            return self._all_jobs()
-        if kind == "job" and (told := self._job(about)) is not None:
-            return {**told, "runs": self._past.runs_of(told)}
-        if kind == "prints" and (told := self._prints(about)) is not None:
-            return told
-        if self._cluster is not None:
-            return self._cluster.answer(question)
-        if kind in ("job", "prints"):
-            raise JobLostError("no running script has this job")
-        if question == "ring":
-            raise NoNodeError("no cluster is known here, so there is no ring to see")
-        raise KeyError(question)
-
-    def _all_jobs(self) -> dict[str, Any]:
-        scripts = self._look()
-        told: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
-        told |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": []}
-        if self._cluster is not None:
-            told = self._cluster.answer("jobs")
-        jobs = [
-            {**line_of(line, ""), "program": _named(script)}
-            for script in scripts
-            for line in script.node.jobs
-        ]
-        jobs = with_past(jobs, self._past.lines())
-        jobs = sorted([*jobs, *told["jobs"]], key=lambda job: job["state"] in ENDED)
-        return {**told, "jobs": jobs, "scripts": len(scripts)}
-
-    def _job(self, job_id: str) -> dict[str, Any] | None:
-        """Return the job; None if no script has had it."""
-        self._look()
-        with self._lock:
-            script, job = self._seen.get(job_id, (None, None))
-        command = "" if script is None else script.command
-        where = "a script on this machine" if script is None else _named(script)
-        past = remembered(self._past.memory, job_id)
-        if past is not None:
-            past = msgspec.structs.replace(past, command=command or past.command)
-            timeline = past.timeline
-            if job and job.tasks and job.status.progress.phase in ENDED:
-                timeline = job.tasks.timeline  # has more details
-            return {**job_of(past, None, replicas=1, timeline=timeline), "where": where}
-        if job is None:
-            return None
-        shown = job_of(as_past(job.status, command), job.tasks, replicas=1, status=job.status)
-        return {**shown, "where": where}
-
-    def _prints(self, job_id: str) -> dict[str, Any] | None:
-        """Return the latest lines that a job's tasks have printed; None if no script has had the
-        job."""
-        self._look()
-        with self._lock:
-            prints, is_known = self._printed.get(job_id), job_id in self._seen
-        if prints is None:
-            is_known = is_known or remembered(self._past.memory, job_id) is not None
-            return {"lines": [], "before": 0} if is_known else None
-        lines = Unrepeated().of(job_id, prints.lines)
-        return {
-            "lines": [(task_of(line), "", line.text) for line in lines],
-            "before": prints.before,
-            "rest": ON_TERMINAL,
-        }
-
-    def _look(self) -> list[ScriptJobs]:
-        """Return the running scripts. Jobs of ended scripts stay as they were last seen."""
-        try:
-            scripts = list(look(scripts_folder()))
-        except OSError as error:
-            raise ConfigError(f"the job data of scripts cannot be read: {error}") from error
-        with self._lock:
-            for script in scripts:
-                for job in script.jobs:
-                    self._seen[job.status.job_id] = script, job
-                for prints in script.prints:
-                    self._printed[prints.job_id] = prints
-            for known in (self._seen, self._printed):
-                for job_id in list(known)[:-SEEN_MAX]:
-                    del known[job_id]
-        return [script for script in scripts if not script.ended]
-
-
-def _named(script: ScriptJobs) -> str:
-    return script.command or f"process {script.pid}"
-
-
-# ------------------------------------------------------------------ opening the page
-
-
-LAST_WORDS_S_MAX = 2.5
-"""How long an ending program waits for open pages to fetch the end of its jobs."""
-
-
-def page_of(access: Access, started: Collection[Any] = (), port: int = 0) -> PageServer:
-    """Serve the page for a cluster that this program uses, until ``access`` is closed.
-
-    Args:
-        started: handles of the jobs that this program has started.
-
-    Raises:
-        ConfigError: the port is taken.
-    """
-
-    def command_of(job_id: str) -> str:
-        return command_here() if any(job.id == job_id for job in list(started)) else ""
-
-    where = "inside this program" if access.is_embedded else f"cluster {access.cluster_id[:8]}"
-    server = PageServer(ClusterShown(access, where, command_of), port=port)
-    access.close_first(partial(server.close, LAST_WORDS_S_MAX))
-    return server
-
-
-# ----------------------------------------------------------------------
-# The command ``map-reduce dashboard``.
-
-
-def serve(
-    address: str | None, certs: Path | None, port: int, host_names: Sequence[str], *, browser: bool
-) -> int:
-    """Run ``map-reduce dashboard`` until Ctrl-C.
-
-    Raises:
-        NoNodeError: there is no cluster at the given address.
-        ConfigError: the port is taken, or the certificates cannot be used.
-    """
-    with contextlib.ExitStack() as stays:
-        cluster = None
-        try:
-            access = open_cluster(address, certs)
-        except NoNodeError:
-            if address is not None or os.environ.get(ADDRESS_VARIABLE):
-                raise
-            print("No cluster is known here: the page shows what runs inside your scripts.")
-        else:
-            stays.callback(access.close)
-            cluster = ClusterShown(access, f"cluster {access.cluster_id[:8]}")
-        server = PageServer(ScriptsShown(cluster), port=port, reached_by=host_names)
-        stays.callback(server.close)
-        print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
-        sys.stdout.flush()
-        if browser and has_screen():
-            stays.enter_context(opened(server.link()))
-        threading.Event().wait()
-    return 0
-
-
-def has_screen() -> bool:
-    """Whether a browser would open a window; one inside the terminal would be in the way."""
-    if not sys.stdout.isatty():
-        return False
-    screens = ("DISPLAY", "WAYLAND_DISPLAY")
-    return sys.platform == "darwin" or any(os.environ.get(name) for name in screens)
-
-
-@contextlib.contextmanager
-def opened(link: str) -> Iterator[None]:
-    """Open the link in the user's browser.
-
-    The link is passed in a file that only this user can read. All users of a machine can read a
-    browser's command line, and could open the link first.
-    """
-    import webbrowser  # seldom needed
-
-    folder = state_folder()
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with tempfile.NamedTemporaryFile("w", dir=folder, suffix=".html", encoding="utf-8") as file:
-        file.write(
-            f'<!doctype html><meta http-equiv="refresh" content="0; url={escape(link)}">'
-            f'<a href="{escape(link)}">map-reduce</a>'
-        )
-        file.flush()
-        webbrowser.open(Path(file.name).as_uri())
-        yield

@@ -1,4 +1,7 @@
-"""Converts jobs and the ring to the JSON that the page shows."""
+"""Converts jobs and the ring to the JSON that the page shows.
+
+These functions only compute; they send no requests.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,9 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import measured
-from map_reduce.client.history.records import (
-    report_of,
-)
+from map_reduce.client.history.records import report_of
 from map_reduce.client.progress import JobProgress
 from map_reduce.messages import (
     Failure,
@@ -20,7 +22,6 @@ from map_reduce.messages import (
     JobStatus,
     JobTasks,
     NodeStatus,
-    PaceMark,
     PastJob,
     PastJobLine,
     Progress,
@@ -28,82 +29,20 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import RING_SIZE, Member, distance
 
-# ----------------------------------------------------------------------
-# Turn messages about jobs and rings into plain values for the page's JSON. These functions only
-# compute.
-
-
 Plain = dict[str, Any]
 
-# ----------------------------------------------------------------------
-# The time that a job still needs: a range, because it is an estimate.
-
-TOLD_AFTER_S = 1.0
-
-TOLD_FROM = 0.03
-"""The share of a phase that must be done before the rest is estimated."""
-
-LATELY = 0.3
-"""The last part of the job's time, whose pace counts as the present pace."""
-
-UNEVEN = 1.4
-"""Reduce tasks are few, and the last one decides: factor by which the time can differ."""
-
-REDUCE_TO_MAP = 1 / 3
-"""Reducing takes at most about this share of the time of mapping; it is a guess."""
-
-
-def time_left(
-    progress: Progress, marks: Sequence[PaceMark], reduced: float = 0.0
-) -> tuple[float, float] | None:
-    """Return the least and the most seconds that the job probably still needs; None if it is too
-    early. Its time is that of its present master, as in ``marks``.
-
-    Both come from the pace of the whole phase and, in the map phase, from the latest pace.
-    ``reduced``: the share of the reduce tasks' bytes that is done.
-    """
-    now_s = progress.elapsed_s
-    if progress.phase == "map":
-        total, done = progress.input_bytes_total, progress.input_bytes_done
-        points = [(mark.at_ms / 1000, mark.input_bytes) for mark in marks]
-        if not total:
-            total, done = progress.map_tasks_total, progress.map_tasks_done
-            points = [(mark.at_ms / 1000, mark.tasks) for mark in marks]
-        span = _left(points, now_s, done, total)
-        if span is None:
-            return None
-        low_s, high_s = span
-        return low_s, high_s + (now_s + high_s) * REDUCE_TO_MAP
-    if progress.phase == "reduce":
-        mapped = [mark.at_ms / 1000 for mark in marks if mark.tasks < progress.map_tasks_total]
-        for_s = now_s - (mapped[-1] if mapped else 0.0)
-        if for_s < TOLD_AFTER_S or reduced < TOLD_FROM:
-            return None
-        left_s = for_s * (1 - reduced) / reduced
-        return left_s / UNEVEN, left_s * UNEVEN
-    return None
-
-
-def _left(
-    points: Sequence[tuple[float, int]], for_s: float, done: int, total: int
-) -> tuple[float, float] | None:
-    here = done - (points[0][1] if points else 0)  # without the work of earlier masters
-    if for_s < TOLD_AFTER_S or not total or done < TOLD_FROM * total or here <= 0:
-        return None
-    spans = [for_s * (total - done) / here]
-    before = [point for point in points if point[0] <= (1 - LATELY) * for_s]
-    if before and (lately := done - before[-1][1]) > 0:
-        spans.append((for_s - before[-1][0]) * (total - done) / lately)
-    return max(0.0, min(spans)), max(0.0, max(spans))
-
-
-# ----------------------------------------------------------------------
-# Split the message of a failure into parts.
 
 _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
+
+
 _IN_USER_CODE = re.compile(r"  (?:in \w+, )?(?:at|near|after about) ")
+
+
 _TRIES = re.compile(r"The same has happened in |This was the last of ")
+
+
 _ON = re.compile(r"  on node ")
+
 
 ADVICE: Mapping[str, str] = {
     "MapError": "Fix the line above, then run the job again. Or leave out such records: "
@@ -157,10 +96,6 @@ def failure_of(failure: Failure) -> Plain:
         "advice": ADVICE.get(failure.kind, ""),
         "text": f"{failure.kind}: {failure.message}",
     }
-
-
-# ----------------------------------------------------------------------
-# A single job.
 
 
 def job_of(
@@ -282,10 +217,6 @@ def _listed(line: JobLine | PastJobLine, **more: Any) -> Plain:
         "time_s": progress.elapsed_s,
         **more,
     }
-
-
-# ----------------------------------------------------------------------
-# A ring.
 
 
 def ring_of(report: RingReport) -> Plain:

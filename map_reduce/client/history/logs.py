@@ -1,24 +1,23 @@
-"""Shows the lines that the tasks of a job have printed."""
+"""Fetches the lines that a job's tasks have printed from the nodes that ran them."""
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 import time
-from array import array
-from collections import OrderedDict
-from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
-from itertools import groupby
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TextIO
+from typing import NamedTuple
 
-from map_reduce.client.cluster.jobs import printable
+from map_reduce.client.cluster.connect import is_free, open_cluster
 from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.cluster.status import open_cluster
-from map_reduce.client.history.records import find_any_job, is_free, record_of_script
-from map_reduce.client.progress import EXACT_PLACES_MAX, display_of_kernel, write_bytes
+from map_reduce.client.formatting import printable
+from map_reduce.client.history.records import find_any_job, record_of_script
+from map_reduce.client.task_output import (
+    PLACES_MAX,
+    Unrepeated,
+    task_of,
+)
 from map_reduce.errors import (
     ClusterError,
     JobLostError,
@@ -33,12 +32,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.session.cluster import Access
-from map_reduce.util.lazy import Log
-
-log = Log(__name__)
-
-# ------------------------------------------------------------------ the lines of tasks
-
 
 FOLLOW_S = 0.5
 """Pause between two requests for a running job's new lines."""
@@ -189,96 +182,3 @@ def _print_of_script(beginning: str) -> bool:
         file=sys.stderr,
     )
     return True
-
-
-# ------------------------------------------------------------------ the lines of tasks
-
-
-TASKS_MAX = 10_000
-
-PLACES_MAX = 10_000
-"""Lines of a task that are compared with those of its later attempts."""
-
-_DIGITS = re.compile(r"\d+")
-
-
-class Unrepeated:
-    """Leaves out lines that another attempt at the same task has already written.
-
-    Args:
-        exact: whether lines that differ only in numbers count as different.
-    """
-
-    def __init__(self, exact: bool = False) -> None:
-        self._exact = exact
-        self._places_max = EXACT_PLACES_MAX if exact else PLACES_MAX
-        self._written: OrderedDict[tuple[Any, ...], array[int]] = OrderedDict()
-        self._places = 0
-
-    def of(self, job_id: str, lines: Sequence[WrittenLine]) -> list[WrittenLine]:
-        return [line for line in lines if self._is_new(job_id, line)]
-
-    def _is_new(self, job_id: str, line: WrittenLine) -> bool:
-        if line.place >= self._places_max:
-            return True
-        written = self._written.setdefault((job_id, line.phase, line.task, line.first), array("q"))
-        text = hash((line.raw or line.text) if self._exact else _DIGITS.sub("0", line.text))
-        if line.place < len(written):
-            return written[line.place] != text
-        self._places += line.place + 1 - len(written)
-        written.extend([0] * (line.place - len(written)))  # for lines that were cut
-        written.append(text)
-        while len(self._written) > TASKS_MAX or self._places > EXACT_PLACES_MAX:
-            self._places -= len(self._written.popitem(last=False)[1])
-        return True
-
-
-def task_of(line: WrittenLine) -> str:
-    """Return a label for the task that has written the line."""
-    if line.phase in ("load", "cut"):
-        return {"load": "import"}.get(line.phase, line.phase)
-    phase = "task" if line.phase == "whole" else line.phase
-    part = f" from {line.first}" if line.first else ""
-    return f"{phase} {line.task}{part}"
-
-
-class LivePrints:
-    """Shows the lines of an embedded node's tasks.
-
-    Args:
-        to: the stream for labelled lines. None: the stream that the task wrote to, with labels only
-            on a terminal and in a notebook.
-    """
-
-    def __init__(self, to: TextIO | None) -> None:
-        self._to = to
-        self._lock = threading.Lock()
-        self._labelled = Unrepeated()
-        self._unchanged = Unrepeated(exact=True)
-        self._broken: list[TextIO] = []
-
-    def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        """Show some lines of one attempt, in order."""
-        with self._lock:
-            for is_output, some in groupby(lines, lambda line: line.is_output):
-                stream = self._to or (sys.stdout if is_output else sys.stderr)
-                if stream is None or stream in self._broken:
-                    continue
-                try:
-                    self._write(stream, job_id, [*some])
-                except (OSError, ValueError) as error:  # closed, or without a reader
-                    self._broken.append(stream)
-                    log.info("the output of tasks is no longer shown: %s", error)
-
-    def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        is_terminal = hasattr(stream, "isatty") and stream.isatty()
-        if self._to is None and not is_terminal and display_of_kernel() is None:
-            new = self._unchanged.of(job_id, lines)
-            write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
-            return
-        new = self._labelled.of(job_id, lines)
-        # A progress bar is removed for the output, and redrawn below it.
-        bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
-        with nullcontext() if bars is None else bars.external_write_mode(file=stream):
-            stream.write("".join(f"[{task_of(line)}] {line.text}\n" for line in new))
-            stream.flush()

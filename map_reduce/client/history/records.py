@@ -1,283 +1,51 @@
-"""List running and ended jobs, show what is known of one of them, and call its functions once more.
-
-**A failed call** can be repeated in this process, where a debugger can stop at the error. The
-worker process sends the arguments of the call, if they are short, with the failure or the
-skipped record. So they are kept as long as the job is remembered, even if its data is gone. The
-program has the functions itself; for ``map-reduce replay`` it leaves a copy in the user's state
-folder.
-
-A job's lines are fetched from the nodes that ran its tasks: printed, logged and warned ones.
-"""
+"""Looks up everything that is known of one job, even if its results are gone."""
 
 from __future__ import annotations
 
-import math
-import os
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from datetime import datetime
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.client.cluster.jobs import JobInfo, jobs_of, printable, whole_id
-from map_reduce.client.cluster.poller import JobSource, error_of
-from map_reduce.client.cluster.status import open_cluster, phase_text
-from map_reduce.client.explain import Explanation, JobReport, measured, time_text
+from map_reduce.client.cluster.connect import is_free, open_cluster
+from map_reduce.client.cluster.jobs import JobInfo, jobs_of, whole_id
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.explain import Explanation, JobReport, measured
+from map_reduce.client.failures import error_of
+from map_reduce.client.formatting import ID_SHOWN, clock_text, printable, time_text
 from map_reduce.client.history.replay import FailedCall, calls_of
+from map_reduce.client.history.sources import (
+    ClusterMemory,
+    Memory,
+    job_duration_s,
+    past_lines,
+    remembered,
+    scripts_memory,
+)
 from map_reduce.client.progress import JobProgress
 from map_reduce.errors import (
-    ClusterError,
     JobLostError,
     MapReduceError,
     NoNodeError,
-    ProtocolError,
 )
-from map_reduce.jobs.history import History, past_job_of, redacted
 from map_reduce.messages import (
     ENDED,
     Failure,
     Figures,
-    GetPastJobs,
     JobStatus,
-    ListPastJobs,
     PastJob,
-    PastJobLine,
-    PastJobLines,
-    PastJobs,
     Tally,
 )
-from map_reduce.messages.identifiers import Address
-from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder
-from map_reduce.util.redaction import redact_links
-
-# ------------------------------------------------------------------ running and ended jobs
-
-
-ASKED_MAX = 3
-"""Nodes that are asked for a list, because a node that has just started may lack some jobs."""
-
-LISTED_MAX = 50
-"""Ended jobs in lists for people, unless they ask for all."""
 
 CANDIDATES_MAX = 1000
 """Jobs whose ids have the same beginning; a message names some of them."""
 
+
 LEFT_OUT_SHOWN_MAX = 10
-ID_SHOWN = 12
-
-
-# ----------------------------------------------------------------------
-# The source of the list: a cluster, or the files of jobs that ran inside scripts.
-
-
-class Memory(Protocol):
-    """A source that remembers jobs."""
-
-    def listed(self, message: ListPastJobs) -> PastJobLines: ...
-
-    def told(self, message: GetPastJobs) -> PastJobs: ...
-
-
-class ClusterMemory:
-    """Jobs that the nodes of a cluster remember.
-
-    Raises:
-        ClusterError: from each method, if no node answers.
-    """
-
-    def __init__(self, access: Access) -> None:
-        self._access = access
-        self._best: Address | None = None
-
-    def listed(self, message: ListPastJobs) -> PastJobLines:
-        """The first call finds the node that knows the most jobs; later calls ask only that
-        node."""
-        found: PastJobLines | None = None
-        problems: list[str] = []
-        addresses = [member.address for member in self._access.members_lately()]
-        left = ASKED_MAX if self._best is None else 1
-        for address in sorted(addresses, key=lambda address: address != self._best):
-            try:
-                told = self._access.peers.request(address, message, PastJobLines)
-            except ProtocolError:  # a node of a version that remembers nothing
-                told = PastJobLines((), False)
-            except ClusterError as error:
-                problems.append(str(error))
-                continue
-            if found is None or told.known > found.known:
-                found, self._best = told, address
-            left -= 1
-            if not left:
-                break
-        if found is None:
-            raise ClusterError(f"no node could list past jobs: {'; '.join(problems)}")
-        return found
-
-    def told(self, message: GetPastJobs) -> PastJobs:
-        """Return the answer of the first node that knows all these jobs, or else of the last
-        node."""
-        told, problems = None, []
-        for member in self._access.members():
-            try:
-                told = self._access.peers.request(member.address, message, PastJobs)
-            except ProtocolError:
-                told = told or PastJobs(())
-            except ClusterError as error:
-                problems.append(str(error))
-            if told is not None and len(told.lines) == len(message.job_ids):
-                break
-        if told is None:
-            raise ClusterError(f"no node answers: {'; '.join(problems)}")
-        return told
-
-
-def scripts_memory() -> History:
-    """Return the jobs that this user's scripts have run without a cluster."""
-    config = NodeConfig.from_environment()
-    return History(
-        history_folder(),
-        jobs_max=config.history_jobs_max,
-        days_max=config.history_days_max,
-        later=True,
-    )
-
-
-def past_lines(memory: Memory, count: float = math.inf, beginning: str = "") -> list[PastJobLine]:
-    """Return the latest ended jobs whose ids start with ``beginning``. Their names are redacted,
-    because earlier versions stored them with secrets."""
-    found: list[PastJobLine] = []
-    message = ListPastJobs(math.inf, "", beginning)
-    while len(found) < count:
-        told = memory.listed(message)
-        found += (msgspec.structs.replace(one, name=redact_links(one.name)) for one in told.lines)
-        if not (told.more and told.lines):
-            break
-        last = told.lines[-1]
-        message = ListPastJobs(last.ended_at_s, last.job_id, beginning)
-    return found if count == math.inf else found[: int(count)]
-
-
-# ----------------------------------------------------------------------
-# Lists of jobs.
-
-
-def past_jobs(memory: Memory, count: float = math.inf) -> list[JobInfo]:
-    """Return jobs that have ended, the latest first."""
-    return [_info(line) for line in past_lines(memory, count)]
-
-
-def all_jobs(access: Access, past_max: float = math.inf) -> list[JobInfo]:
-    """Return the jobs that the cluster has, then those that it remembers. Raises ClusterError."""
-    here = jobs_of(access)
-    past = {info.id: info for info in past_jobs(ClusterMemory(access), len(here) + past_max)}
-    jobs = []
-    for job in here:
-        ended = past.pop(job.id, None)
-        if ended is not None:  # other nodes than the master may not know yet that it has ended
-            job = replace(
-                job,
-                name=ended.name,
-                phase=ended.phase,
-                time_s=ended.time_s,
-                ended_at_s=ended.ended_at_s,
-            )
-        jobs.append(job)
-    return jobs + [*past.values()][: None if past_max == math.inf else int(past_max)]
-
-
-def _info(line: PastJobLine) -> JobInfo:
-    return JobInfo(
-        line.job_id,
-        line.name,
-        line.progress.phase,
-        "",
-        line.epoch,
-        time_s=_time_s(line),
-        ended_at_s=line.ended_at_s,
-        kept=False,
-    )
-
-
-def _time_s(job: PastJobLine | PastJob) -> float:
-    """Return the time that the last master measured or, after several masters, the time between two
-    machines' clocks."""
-    if job.epoch <= 1 or not job.submitted_at_s:
-        return job.progress.elapsed_s
-    return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
-
-
-def jobs_text(
-    address: str | None,
-    certs: str | Path | None,
-    *,
-    as_json: bool,
-    everything: bool = False,
-    scripts: bool = False,
-) -> str:
-    """Return the text that ``map-reduce jobs`` prints. Raises NoNodeError, ClusterError.
-
-    The JSON lists only jobs that the cluster still has, unless a program asks for ``everything``.
-    """
-    past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
-    note, jobs = "", []
-    if scripts:
-        jobs = past_jobs(scripts_memory(), past_max)
-    else:
-        try:
-            access = open_cluster(address, certs)
-        except NoNodeError:
-            jobs = past_jobs(scripts_memory(), past_max) if is_free(address) and past_max else []
-            if not jobs:
-                raise
-            note = "no cluster is known here; these jobs ran inside scripts:\n\n"
-        else:
-            try:
-                jobs = all_jobs(access, past_max) if past_max else jobs_of(access)
-            finally:
-                access.close()
-    if as_json:
-        return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()
-    more = ""
-    if sum(not job.kept for job in jobs) == LISTED_MAX == past_max:
-        more = f"\n\nonly the last {LISTED_MAX} jobs without results are listed; --all lists all"
-    return note + _table(jobs) + more if jobs else "no jobs"
-
-
-def is_free(address: str | None) -> bool:
-    """Whether neither a flag nor the environment names a cluster."""
-    return address is None and not os.environ.get(ADDRESS_VARIABLE)
-
-
-def _table(jobs: Sequence[JobInfo]) -> str:
-    lines = [
-        f"{'job':<{ID_SHOWN + 2}}{'name':<20}{'state':<11}{'ended':<18}{'took':>8}"
-        f"  {'results':<9}master"
-    ]
-    for job in jobs:
-        ended = "" if job.ended_at_s is None else clock_text(job.ended_at_s)
-        waits = f"  waits for {job.waits_for}" if job.waits_for else ""
-        took = time_text(job.time_s) if job.time_s else ""
-        results = ("kept" if job.kept else "gone") if job.phase == "done" else ""
-        lines.append(
-            f"{job.id[:ID_SHOWN]:<{ID_SHOWN + 2}}{printable(job.name[:19]):<20}"
-            f"{phase_text(job.phase):<11}"
-            f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
-        )
-    return "\n".join(lines)
-
-
-def clock_text(at_s: float) -> str:
-    """Return a time since 1970 on the user's clock."""
-    return datetime.fromtimestamp(at_s).strftime("%Y-%m-%d %H:%M")
-
-
-# ----------------------------------------------------------------------
-# A single job.
 
 
 def as_past(status: JobStatus, command: str = "") -> PastJob:
@@ -452,16 +220,6 @@ def _find(memory: Memory, beginning: str, others: Callable[[], list[JobInfo]]) -
     return whole_id(beginning, found, _unknown)
 
 
-def remembered(memory: Memory, job_id: str) -> PastJob | None:
-    """Return what is remembered of a job that has ended; None if nothing is."""
-    for line in memory.told(GetPastJobs((job_id,))).lines:
-        try:
-            return redacted(past_job_of(line))
-        except ProtocolError:
-            continue  # the line is damaged; the job may still be there
-    return None
-
-
 def _unknown(beginning: str) -> JobLostError:
     return JobLostError(
         f"no job is known whose id begins with {beginning!r}. `map-reduce jobs --all` lists the "
@@ -477,7 +235,7 @@ def _record(job: PastJob, replicas: int) -> JobRecord:
         state=job.progress.phase,
         submitted_at_s=job.submitted_at_s or None,
         ended_at_s=job.ended_at_s or None,
-        time_s=_time_s(job),
+        time_s=job_duration_s(job),
         progress=JobProgress.of(job.progress),
         counters=dict(tally.counters),
         skipped=[Skipped(bad.where, bad.record, bad.error) for bad in tally.skipped],
@@ -493,7 +251,7 @@ def _record(job: PastJob, replicas: int) -> JobRecord:
 
 def report_of(job: PastJob, replicas: int) -> JobReport:
     """Return what the job has cost."""
-    return JobReport.of(job, replicas=replicas, time_s=_time_s(job))
+    return JobReport.of(job, replicas=replicas, time_s=job_duration_s(job))
 
 
 class Skipped(NamedTuple):

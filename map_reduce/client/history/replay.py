@@ -1,4 +1,10 @@
-"""Calls a job's function again with the record at which it failed."""
+"""Calls a job's function again with the record at which it failed.
+
+The call is repeated in this process, where a debugger can stop at the error. The worker process
+sends the arguments of the call, if they are short, with the failure or the skipped record. So
+they are kept as long as the job is remembered, even if its data is gone. The program has the
+functions itself; for ``map-reduce replay`` it leaves a copy in the user's state folder.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +38,8 @@ from map_reduce.util.redaction import mask_arguments
 JOBS_MAX = 50
 """Jobs whose functions are kept."""
 
-_CALLERS = ("map_reduce", "map_reduce.client")
+_CALLERS = ("map_reduce.cli", "map_reduce.client.history")
+"""The packages whose frames come before the user's function in a traceback."""
 
 BYTES_MAX = 16 << 20
 """Largest size of one job's functions."""
@@ -95,9 +102,6 @@ def print_error(error: Exception) -> None:
     while calls is not None and calls.tb_frame.f_globals.get("__package__") in _CALLERS:
         calls = calls.tb_next
     traceback.print_exception(error.with_traceback(calls or error.__traceback__))
-
-
-# ------------------------------------------------------------------ the functions of a job
 
 
 def _folder() -> Path:

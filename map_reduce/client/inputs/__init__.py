@@ -1,5 +1,5 @@
 """Turns the data that a user passes into splits."""
 
-from map_reduce.client.inputs.kinds import Dataset
+from map_reduce.client.inputs.dataset import Dataset
 
 __all__ = ["Dataset"]

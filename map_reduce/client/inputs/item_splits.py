@@ -1,4 +1,14 @@
-"""Cuts the items of a list or iterator into splits."""
+"""Cuts the items of a list or iterator into chunks that are each worth a task.
+
+The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
+``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the
+input's length is known, the chunks have equal sizes, but for the last ones (``LAST_SHARES``);
+otherwise each has twice the items of the previous one. The cut never changes the result, only
+the time.
+
+A few small items are one task, which also reduces: usually it is over before a second task could
+begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +29,7 @@ from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import snapshots
-else:  # only for files and iterators
+else:  # only for iterators
     snapshots = Late("map_reduce.client.inputs.snapshots")
 
 
@@ -34,18 +44,6 @@ def lasting(items: Iterable[Any]) -> Iterator[Any]:
     if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
         return source  # a list or another collection that keeps its items
     return snapshots.watched(source)
-
-
-# ----------------------------------------------------------------------
-# Cut items into chunks that are each worth a task.
-#
-# The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
-# ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the input's
-# length is known, the chunks have equal sizes, but for the last ones (``LAST_SHARES``); otherwise
-# each has twice the items of the previous one. The cut never changes the result, only the time.
-#
-# A few small items are one task, which also reduces: usually it is over before a second task could
-# begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
 
 
 TASKS_PER_SLOT = 4

@@ -1,20 +1,15 @@
-"""Take a small sample from all parts of an input.
+"""Takes the sample of an input from which the cost of a job is estimated.
 
 The sample is the beginning of a few evenly spaced splits, or of the small files that share one:
-whole lines, or neighbouring items. So it has the same neighbours as a split, and shows differences
-between the parts of an input. It misses order or clusters that are shorter than the distance
-between two pieces. For sorting jobs, single records are chosen (:func:`picking`).
+whole lines, or neighbouring items. So it has the same neighbours as a split, and shows
+differences between the parts of an input. It misses order or clusters that are shorter than the
+distance between two pieces. Sorting jobs sample single records instead (``key_sampling.py``).
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import pickle
-import random
-from collections.abc import Callable, Iterator, Sequence, Sized
-from functools import partial
-from itertools import islice
+from collections.abc import Iterator, Sequence, Sized
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +17,8 @@ import msgspec
 
 from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.errors import InputError, InputTypeError
-from map_reduce.jobs.scheduling.ledger import PARTITION_INPUT_BYTES
-from map_reduce.messages import FileText, InlineItems, Split, UnreadFiles, size_bytes_of
+from map_reduce.errors import InputTypeError
+from map_reduce.messages import FileText, InlineItems, Split, size_bytes_of
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import Late
@@ -38,8 +32,13 @@ else:  # only for files
     lines = Late("map_reduce.readers.lines")
     kinds = Late("map_reduce.readers.kinds")
 
+
 PIECES = 8
+
+
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 64 << 10, 4 << 20
+
+
 PIECE_ITEMS_MIN, PIECE_ITEMS_MAX = 125, 25_000
 
 
@@ -94,9 +93,6 @@ def _spread(count: int, pieces: int = PIECES) -> list[int]:
     return [count * number // pieces for number in range(pieces)]
 
 
-# ---------------------------------------------------------------------- the ring
-
-
 def _of_ring(source: RingInput, share: float) -> SampleInput:
     splits = source.splits
     sizes = tuple(map(size_bytes_of, splits))
@@ -105,9 +101,6 @@ def _of_ring(source: RingInput, share: float) -> SampleInput:
     scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
     text = f"{taken_bytes:,} bytes of blocks in the ring, {len(numbers)} of {len(splits)}"
     return SampleInput(tuple(splits[number] for number in numbers), sizes, scale, text)
-
-
-# ---------------------------------------------------------------------- files
 
 
 def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
@@ -166,9 +159,6 @@ def _beginning(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     return block, max(1, round(share * (split.end - split.start)))
 
 
-# ---------------------------------------------------------------------- items
-
-
 def _of_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
     records = source.records
     if isinstance(records, Iterator) or not isinstance(records, Sized):
@@ -212,158 +202,3 @@ def _stretches(records: Any, starts: list[int], size: int) -> Iterator[tuple[int
         taken = list(itertools.islice(source, start - position, start - position + length))
         position = start + len(taken)
         yield start, taken
-
-
-# ----------------------------------------------------------------------
-# Choose some records from all parts of an input, to cut the keys of a sorting job into ranges.
-#
-# They are spread evenly, over items by number and over text by bytes, so that they represent an
-# input that is already sorted, or whose parts differ. Line numbers between the beginnings of files
-# are estimates. The choice of records only affects how even the ranges are.
-#
-# The records are shuffled, always in the same way, so that if time runs out, those that were mapped
-# are also from all parts.
-
-
-RECORDS_MAX = 4096
-BYTES_MAX = 1 << 20
-PLACES, PLACES_MAX = 32, 1024
-"""The fewest and the most places in files from which records are taken."""
-
-RING_SPLITS_MAX = 8
-"""Splits that are read if the input is already in the ring."""
-
-INPUTS_MAX = 32
-
-Picked = tuple[Any, Any, str, int]
-"""A record's key and value, and the file and number that it comes from."""
-
-_SEED = 1
-_BYTES_GUESSED = 1 << 10
-
-
-def picking(
-    sources: Sequence[AnyInput | SampleInput],
-) -> tuple[list[AnyInput | SampleInput], Callable[[], tuple[Split, ...]]]:
-    """Return the inputs to read instead of these, and a function that returns the sampled records
-    as splits after the inputs were read."""
-    read: list[AnyInput | SampleInput] = []
-    picks: list[Callable[[], tuple[Split, ...]]] = []
-    for source in sources:
-        if isinstance(source, ItemInput) and isinstance(source.records, FrameRows):
-            picks.append(partial(picked_rows, source.records))
-        elif isinstance(source, ItemInput):
-            picker = ItemPicker(source)
-            source = picker.items
-            picks.append(picker.picked)
-        elif isinstance(source, FileInput):
-            picks.append(partial(picked_lines, source))
-        elif isinstance(source, RingInput):
-            readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
-            picks.append(partial(_some_of, tuple(readable)))
-        else:
-            picks.append(partial(picked_of_sample, source))
-        read.append(source)
-    return read, lambda: _some_of(tuple(split for pick in picks for split in pick()), INPUTS_MAX)
-
-
-def _some_of(splits: tuple[Split, ...], most: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
-    """Return a few splits, evenly spaced; the job reads the beginning of each."""
-    return splits[:: -(-len(splits) // most) or 1]
-
-
-class ItemPicker:
-    """Keeps some of the items that are read through :attr:`items`.
-
-    Attributes:
-        items: the input to read instead of the given one.
-    """
-
-    def __init__(self, source: ItemInput) -> None:
-        self._kept: list[tuple[Picked, int]] = []  # with their sizes
-        self._kept_bytes = 0
-        self._every = 1
-        self._keyed = source.keyed
-        self.items = msgspec.structs.replace(source, records=self._through(source), lasts=True)
-
-    def _through(self, source: ItemInput) -> Iterator[Any]:
-        records = lasting(source.records)
-        index = 0
-        for record in records:
-            key, value = record if self._keyed else (index, record)
-            self._keep((key, value, "", index))
-            yield record
-            every = self._every
-            yield from islice(records, every - 1)
-            index += every
-
-    def _keep(self, record: Picked) -> None:
-        size = _size_bytes(record)
-        self._kept.append((record, size))
-        self._kept_bytes += size
-        while len(self._kept) > RECORDS_MAX or self._kept_bytes > BYTES_MAX:
-            if len(self._kept) == 1:
-                break
-            del self._kept[1::2]
-            self._kept_bytes = sum(size for _, size in self._kept)
-            self._every *= 2
-
-    def picked(self) -> tuple[InlineItems]:
-        """Return the kept records."""
-        return _packed([record for record, _ in self._kept])
-
-
-def picked_rows(rows: FrameRows) -> tuple[InlineItems]:
-    """Return some rows of a data frame."""
-    every = -(-len(rows) // RECORDS_MAX) or 1
-    records = [(at, row, "", at) for at, row in rows.sample(every)]
-    return _packed(records[:: -(-_size_bytes(records) // BYTES_MAX)])
-
-
-def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
-    """Return records of a sample, whose pieces already come from all parts of the input."""
-    splits: list[Split] = []
-    records: list[Picked] = []
-    for piece in sample.pieces:
-        if isinstance(piece, file_splits.TextBlock):
-            records += piece.records(BYTES_MAX // PLACES)
-        else:
-            splits.append(piece)
-    return (*splits, *(_packed(_thinned(records)) if records else ()))
-
-
-def picked_lines(files: FileInput) -> tuple[InlineItems]:
-    """Return lines of files. Unreadable files are left out, because the job will report them."""
-    records: list[Picked] = []
-    places, length = _places_in(files), BYTES_MAX // PLACES
-    with contextlib.suppress(InputError, OSError):
-        for block in file_splits.lines_from_all_over(files, places, length):
-            records += block.records(length)[:: places // PLACES]
-    return _packed(_thinned(records))
-
-
-def _places_in(files: FileInput) -> int:
-    """Return from how many places to take records: one for each partition, if places are cheap.
-
-    If the input is in the order of its keys, all between two places becomes one partition."""
-    kind = kinds.kind_of(files.format)
-    if files.stored or not (kind.is_text and kind.unit):
-        return PLACES
-    return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
-
-
-def _thinned(records: list[Picked]) -> list[Picked]:
-    records = records[:: -(-len(records) // RECORDS_MAX) or 1]
-    return records[:: min(_size_bytes(records) // BYTES_MAX, len(records) // PLACES) or 1]
-
-
-def _size_bytes(record: Picked | list[Picked]) -> int:
-    try:
-        return len(pickle.dumps(record, pickle.HIGHEST_PROTOCOL))
-    except Exception:  # noqa: BLE001  measured when it is sent, if plain pickle fails
-        return _BYTES_GUESSED
-
-
-def _packed(records: list[Picked]) -> tuple[InlineItems]:
-    random.Random(_SEED).shuffle(records)
-    return (InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, True, picked=True),)

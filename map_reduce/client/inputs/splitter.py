@@ -1,6 +1,7 @@
-"""Cut an input into splits.
+"""Splits the inputs of a job.
 
-They have small data inline, files by their paths, and everything else as blocks.
+Small data is put into the splits themselves. Files that all nodes can open are named by their
+paths. Everything else is stored in blocks.
 """
 
 from __future__ import annotations
@@ -29,15 +30,13 @@ from map_reduce.session.cluster import Access
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs import file_splits, table_warnings
+    from map_reduce.client.inputs import file_splits, reservoir, table_warnings
     from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.client.inputs.sampling import SampleInput
-else:  # only for files and iterators
+else:  # only for files, and for jobs that sort
+    reservoir = Late("map_reduce.client.inputs.reservoir")
     file_splits = Late("map_reduce.client.inputs.file_splits")
     table_warnings = Late("map_reduce.client.inputs.table_warnings")
-
-
-# ------------------------------------------------------------------ cutting
 
 
 SENT_BYTES_MAX = 64 << 10
@@ -89,11 +88,16 @@ class Cutter:
         self._check = check
         self._numbered = numbered
 
-    def settled(self, source: AnyInput | SampleInput) -> AnyInput | SampleInput:
-        """Return an input that can be read again: data from pipes is stored in blocks first.
+    def prepare(
+        self, source: AnyInput | SampleInput, *, keep_sample: bool
+    ) -> AnyInput | SampleInput:
+        """Return an input that can still be sampled after it was split.
 
-        Raises as :meth:`cut`.
+        Data from pipes is stored in blocks first. With ``keep_sample``, some items are set aside
+        while they are read. Raises as :meth:`cut`.
         """
+        if keep_sample and isinstance(source, ItemInput):
+            return reservoir.with_reservoir(source)
         if not isinstance(source, FileInput):
             return source
         _look_at_rows(source)

@@ -16,8 +16,10 @@ from functools import partial
 from typing import Any
 
 from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs.file_listing import stat_file
 from map_reduce.client.inputs.file_splits import TextBlock
-from map_reduce.client.inputs.kinds import FileInput, stat_file, warn
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.user_warnings import warn
 from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
 from map_reduce.readers import lines

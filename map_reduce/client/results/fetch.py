@@ -1,4 +1,10 @@
-"""Fetches the results of a job from its nodes."""
+"""Fetches the parts of a job's results from its nodes.
+
+Results are read part by part, so that only one part is in memory. A reduce task returns a series
+of pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the job's
+status if it is small, otherwise in a block. A block is first fetched into a file and, unless it
+is from a node in this process, checked against its digest.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +32,6 @@ from map_reduce.pickling.results import (
 )
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle_next
-
-# ------------------------------------------------------------------ results
-
 
 JOINED_BYTES_MAX = 64 << 10
 """Largest size of small parts that are joined to one split."""

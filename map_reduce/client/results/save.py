@@ -1,9 +1,9 @@
-"""Save results as files: one for each task that has results, or one for each key.
+"""Saves results as files: one for each task that has results, or one for each key.
 
 If a job was started with ``save_as``, its tasks have already written the contents of the files
-(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the copy is a
-hard link, if the file system allows it. :class:`Destination` makes the files appear, and deletes
-them after an error.
+(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the
+copy is a hard link, if the file system allows it. :class:`Destination` makes the files appear,
+and deletes them after an error.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.results.destinations import Destination
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
+from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import blake2b
@@ -31,20 +31,6 @@ if TYPE_CHECKING:
 
 else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
-
-
-# ----------------------------------------------------------------------
-# Save results in a folder or in a store such as S3: either all files appear there, or none.
-#
-# While files are written they have no names, or hidden ones. When all are complete, a note lists
-# their final names, and each file gets its own. So the next save can recognize the files of an
-# interrupted one, and deletes them.
-#
-#     a folder    .saving, locked        .NAME.unfinished ──▶ NAME, and .saving is deleted
-#     a store     files of this machine ──▶ uploads that nobody sees ──▶ .saving ──▶ objects
-
-
-# ------------------------------------------------------------------ results as files
 
 
 _SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
@@ -180,9 +166,6 @@ def _unwritten(place: Destination, error: OSError) -> OutputError:
     return OutputError(f"cannot save results in {place}: {error.strerror or error}")
 
 
-# ---------------------------------------------------------------------- names
-
-
 NAME_BYTES_MAX = 180
 _UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
 
@@ -212,9 +195,6 @@ def _suffix(format: str) -> str:
 
 def _name_of_part(number: int, format: str) -> str:
     return f"part-{number:05}.{_suffix(format)}"
-
-
-# ---------------------------------------------------------------- the contents of files
 
 
 def _pack(path: Path, packing: str) -> None:

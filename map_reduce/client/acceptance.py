@@ -1,0 +1,113 @@
+"""Waits until the cluster has accepted a submitted job.
+
+A job is accepted when its record has been written. That becomes impossible if a majority of the
+record's first members is gone.
+"""
+
+from __future__ import annotations
+
+import time
+
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.errors import (
+    ClusterError,
+)
+from map_reduce.messages.blocks import Replica
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import ACCEPT_S_MAX
+from map_reduce.records.paxos import Birth, Record, may_become_quorum
+from map_reduce.session.cluster import Access, Hearing
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+POLL_S = 0.0005
+
+
+POLL_S_MAX = 0.25
+"""After this wait, the client asks the record's members."""
+
+
+READ_S_MAX = 2.0
+
+
+def await_acceptance(access: Access, birth: Birth, owner: Member | None) -> bool:
+    """Wait until a job's record was written.
+
+    Args:
+        owner: the node that has probably taken the job.
+
+    Returns:
+        False if this is no longer possible, because a majority of the first members is gone.
+
+    Raises:
+        ClusterError: after 60 seconds neither is certain.
+    """
+    give_up_s = time.monotonic() + ACCEPT_S_MAX
+    source = JobSource(access, birth.name, owner)
+    with access.hearing(birth.name) as hearing:
+        return _await(access, birth, source, hearing, give_up_s)
+
+
+def _await(
+    access: Access, birth: Birth, source: JobSource, hearing: Hearing, give_up_s: float
+) -> bool:
+    wait_s = POLL_S
+    while True:
+        hold_s = hearing.listen(POLL_S_MAX)
+        if _has_master(source, hold_s):
+            return True
+        if hearing.was_held:
+            wait_s = POLL_S_MAX
+        if wait_s >= POLL_S_MAX:
+            if _is_written(access, birth.record()):
+                return True
+            gone = gone_members(access, birth)
+            if not may_become_quorum(gone, (birth.members,)):
+                log.warning(
+                    "job %s: before it began, it lost the nodes %s", birth.name, _listed(gone)
+                )
+                return False
+            if time.monotonic() >= give_up_s:
+                raise ClusterError(
+                    f"job {birth.name} did not begin within {ACCEPT_S_MAX:g} s: no node could "
+                    f"write its record, which is stored on {_listed(birth.members)}; check these "
+                    "nodes with `map-reduce ring`, then submit the job again"
+                )
+        hearing.pause(wait_s, POLL_S_MAX)
+        wait_s = min(2 * wait_s, POLL_S_MAX)
+
+
+def gone_members(access: Access, birth: Birth) -> tuple[Replica, ...]:
+    """Return the first members that have lost their memory, or are silent and have left the
+    ring."""
+    sights = access.records.sights(birth.members)
+    silent = [member for member in birth.members if member not in sights]
+    listed = {member.address for member in access.members()} if silent else set()
+    return tuple(
+        member
+        for member in birth.members
+        if (member not in sights and member.address not in listed)
+        or sights.get(member, member) not in (member, None)
+    )
+
+
+def _has_master(source: JobSource, hold_s: float) -> bool:
+    try:
+        return source.status(hold_s=hold_s, begun=False).epoch > 0
+    except ClusterError as error:  # those that should know it are not there now, or not yet told
+        log.info("not accepted yet: %s", error)
+        return False
+
+
+def _is_written(access: Access, record: Record) -> bool:
+    try:
+        state = access.records.read(record, within_s=READ_S_MAX)
+    except ClusterError as error:
+        log.info("not accepted yet: %s", error)
+        return False
+    return state.deleted or state.version > 0
+
+
+def _listed(members: tuple[Replica, ...]) -> str:
+    return ", ".join(str(member.address) for member in members)

@@ -1,0 +1,133 @@
+"""Opens the session of a ``ServerInterface``: to a cluster, or to a new node in this process.
+
+The workers of a node in this process should start as early as possible, and their start waits for
+every import before it. So this module imports nearly everything late.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import TYPE_CHECKING, Any
+
+from map_reduce._version import PYTHON
+from map_reduce.session import embedded
+from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from map_reduce.server.discovery import Found
+    from map_reduce.session.cluster import Access
+
+EMBEDDED = "embedded"
+"""Used instead of an address: a node in this process, even if a cluster is known."""
+
+
+def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Access, str]:
+    """Find a cluster or start a node here; also return a description for people."""
+    if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
+        from map_reduce.engines.pool import open_engine  # few scripts need it
+
+        return open_engine(address)
+    found, ignored = _discover(address), ""
+    if found is not None:
+        from map_reduce.errors import ConfigError, NoNodeError
+
+        try:
+            access = _connect(found, address, certs)
+        except NoNodeError:
+            if found.binding:
+                raise
+            ignored = f"; {found.source} names a cluster, but none of its nodes answers"
+        else:
+            if access.python == PYTHON:
+                return access, f"using the cluster at {found.addresses[0]} ({found.source})"
+            access.close()
+            mismatch = f"Python {access.python}, and this is Python {PYTHON}"
+            if found.binding:
+                raise ConfigError(
+                    f"the cluster at {found.addresses[0]} ({found.source}) runs {mismatch}; "
+                    "functions can be sent only between equal minor versions. Run this program "
+                    f"with Python {access.python}, or start a cluster with this Python: "
+                    "map-reduce cluster"
+                )
+            ignored = f"; {found.source} names a cluster that runs {mismatch}"
+    access, slots = _start_embedded(slots)
+    workers = f"{slots} worker{'s' if slots > 1 else ''}"
+    return access, f"no cluster, so this process runs its own node with {workers}{ignored}"
+
+
+def _start_embedded(slots: int | None) -> tuple[Access, int]:
+    """Start a node in this process; also return its number of workers."""
+    interpreter = embedded.begin()
+    try:
+        from map_reduce.util.machine import not_collecting
+
+        with not_collecting():  # most of it is imports, while workers start
+            from dataclasses import replace
+
+            from map_reduce.server.configs import ClusterConfig, NodeConfig
+
+            config = NodeConfig.from_environment()
+            if slots is not None:
+                config = replace(config, slots=slots)
+            access = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
+            try:
+                _import_for_first_job()
+            except BaseException:
+                access.close()
+                raise
+    except BaseException:  # Ctrl-C, too, must not leave worker processes behind
+        if interpreter is not None:
+            interpreter.end()
+        raise
+    return access, config.slots
+
+
+def is_of_an_engine(address: str) -> bool:
+    """Whether the address belongs to another engine: ``dask://…``, or only ``ray``."""
+    return "://" in address or address in ("dask", "ray", "spark")
+
+
+def _import_for_first_job() -> None:
+    """Import what the first job needs while the worker processes start.
+
+    Later, if another thread of the script holds the interpreter's lock for long, each module would
+    wait for it several times.
+    """
+    import map_reduce.client.launch
+    import map_reduce.pickling.changes  # noqa: F401
+
+
+def _discover(address: str | None) -> Found | None:
+    if address == EMBEDDED or (address is None and not may_know_a_cluster()):
+        return None
+    if address is None and _is_a_task():
+        return None  # a task would wait for a slot, and can hold the last one itself
+    from map_reduce.server.discovery import find_cluster  # mostly there is no cluster
+
+    return find_cluster(address)
+
+
+def _is_a_task() -> bool:
+    """Whether this is a worker process for which no cluster was named."""
+    from map_reduce.pickling.rebuild import HERE
+
+    return HERE.is_worker and not os.environ.get(ADDRESS_VARIABLE)
+
+
+def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
+    """Connect to a cluster. The imports are late, because an embedded node needs no network."""
+    from map_reduce.errors import ClusterError
+    from map_reduce.util.machine import not_collecting
+
+    with not_collecting():  # most of it is imports
+        from map_reduce.server.configs import NodeConfig
+        from map_reduce.session.cluster import connect_found
+
+        packing = bool(NodeConfig.from_environment().compression)
+        access = connect_found(found, address, certs, packing=packing)
+    with contextlib.suppress(ClusterError):
+        access.members()  # learns the other nodes, in case this one dies
+    return access

@@ -1,0 +1,44 @@
+"""Connects a command to the cluster that is named or discovered."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from map_reduce.errors import (
+    NoNodeError,
+)
+from map_reduce.server.discovery import find_cluster
+from map_reduce.session.cluster import Access, connect_found
+from map_reduce.util.environment import ADDRESS_VARIABLE
+
+
+def open_cluster(
+    address: str | None, certs: str | Path | None = None, silent_s_max: float | None = None
+) -> Access:
+    """Return a client's access to the cluster at ``address``, or to the one that is discovered.
+
+    ``silent_s_max``: see :func:`~map_reduce.server.bootstrap.first_answer`.
+
+    Raises:
+        NoNodeError: there is no cluster.
+        ConfigError: the certificates in the folder ``certs`` cannot be used.
+    """
+    found = find_cluster(address)
+    if found is None:
+        raise NoNodeError("no cluster is known here; start one with: map-reduce cluster")
+    try:
+        return connect_found(found, address, certs, silent_s_max=silent_s_max)
+    except NoNodeError as error:
+        if found.binding:
+            raise
+        raise NoNodeError(
+            f"{found.source} names a cluster of which no node answers at "
+            f"{' or '.join(map(str, found.addresses))}. Start its nodes, or a new cluster on this "
+            "machine: map-reduce cluster"
+        ) from error
+
+
+def is_free(address: str | None) -> bool:
+    """Whether neither a flag nor the environment names a cluster."""
+    return address is None and not os.environ.get(ADDRESS_VARIABLE)

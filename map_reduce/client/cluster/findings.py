@@ -1,0 +1,116 @@
+"""Derives the problems of a cluster from the report of its ring.
+
+Each problem has a category, which decides the exit status of the command and the advice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from map_reduce.client.cluster.jobs import latest_of, lines_of
+from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.client.formatting import short
+from map_reduce.messages import (
+    ENDED,
+    NodeStatus,
+    names,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.records.health import RecordsHealth
+from map_reduce.server.health import ADVICE
+
+JOBS_SHOWN_MAX = 10
+
+
+STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
+"""2 is for mistakes on the command line."""
+
+
+WAIT = (
+    "wait a minute and run this again; if the problem remains, read the logs of the nodes that it "
+    "names"
+)
+
+
+class Finding(NamedTuple):
+    """A problem; ``node`` is its address, or "" if it concerns the whole cluster."""
+
+    word: str
+    node: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"problem with {self.word} (status {STATUSES[self.word]}): {self.told}"
+
+    @property
+    def told(self) -> str:
+        """The text, which begins with the name of the node."""
+        if not self.node or self.text.startswith(f"{self.node} "):
+            return self.text
+        return f"{self.node}: {self.text}"
+
+    @property
+    def advice(self) -> str:
+        """What to do; "" if the text says it."""
+        if self.word == "ring":
+            return "" if self.node else WAIT
+        return ADVICE[self.word]
+
+
+def told(findings: Sequence[Finding]) -> Iterator[str]:
+    """Yield lines for people: the problems, and once for each word what to do."""
+    for _, same in groupby(findings, lambda finding: finding.word):
+        *_, last = found = [*same]
+        yield from map(str, found)
+        if last.advice:
+            yield f"  to do: {last.advice}"
+
+
+def findings_of(
+    report: RingReport, nodes: int | None = None, *, complete: bool = False
+) -> list[Finding]:
+    """Return the problems of a ring. ``complete``: also report copies that are just being made."""
+    found = []
+    records, here = report.records, len(report.census.ring())
+    if waiting := waiting_jobs(report.nodes, records):
+        named = [*map(short, waiting[:JOBS_SHOWN_MAX])]
+        if (left_out := len(waiting) - JOBS_SHOWN_MAX) > 0:
+            named.append(f"and {left_out} more")
+        text = f"jobs wait because most nodes with their records are missing: {', '.join(named)}"
+        found.append(Finding("records", "", text))
+    for member, node in report.nodes.items():
+        for word, text in ((problem.word, problem.text) for problem in node.problems):
+            if word != "nodes":
+                found.append(Finding(word, str(member), text))
+            elif nodes is None:  # all nodes report it
+                found.append(Finding(word, "", text))
+    if not report.whole and all(finding.word != "ring" for finding in found):
+        wrong = [*report.flaws, *report.wrong]  # the silent nodes first
+        more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
+        found.append(Finding("ring", "", f"{wrong[0]}{more}"))
+    if nodes is not None and here < nodes:
+        found.append(Finding("nodes", "", f"{here} of {nodes} nodes are in the ring"))
+    if complete and report.health.short:
+        found.append(Finding("copies", "", f"{report.health.short} blocks have too few copies"))
+    if complete and (few := set(records.short) - set(records.blocked)):  # these get no new ones
+        found.append(Finding("records", "", f"{len(few)} have too few members"))
+    known = [finding for finding in dict.fromkeys(found) if finding.word in STATUSES]
+    return sorted(known, key=lambda finding: STATUSES[finding.word])
+
+
+def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> list[str]:
+    """Return the ids of the jobs that wait for lost members of their records.
+
+    If no node that answers is a member, only the nodes that watch the job know of it. A job that
+    has ended needs no majority: one member knows its result.
+    """
+    blocked = set(map(names.job_of, records.blocked))
+    return [
+        line.job_id
+        for line, master in latest_of(lines_of(nodes))
+        if (line.job_id in blocked or line.job_id not in records.jobs)
+        and (line.waiting_for or (master and line.job_id in blocked))
+        and line.progress.phase not in ENDED
+    ]

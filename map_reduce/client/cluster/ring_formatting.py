@@ -1,0 +1,158 @@
+"""Formats the report of a ring, as JSON fields or as text."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from map_reduce.client.cluster.findings import Finding, told
+from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.client.formatting import column_of
+from map_reduce.messages import (
+    Place,
+)
+from map_reduce.messages.identifiers import Member
+
+FLAWS_SHOWN_MAX = 20
+
+
+def report_fields(report: RingReport) -> dict[str, Any]:
+    """``{"whole", "broken", "flaws", "members": [{"address", "successors", …}], "silent", …}``."""
+    return {
+        "cluster_id": report.cluster_id,
+        "whole": report.whole,
+        "broken": report.wrong,
+        "flaws": report.flaws,
+        "members": [_member(report, place) for place in report.census.places],
+        "silent": [
+            {"address": str(silent.member), "why": silent.why} for silent in report.census.silent
+        ],
+        "replicas": report.replicas,
+        "blocks": sum(arc.blocks for arc in report.health.arcs),
+        "blocks_short_of_copies": report.health.short,
+        "copies_counted_exactly": all(arc.exact for arc in report.health.arcs),
+        "copies_not_asked": report.health.problems,
+        "records": report.records.records,
+        "records_short_of_members": report.records.short,
+        "records_blocked": report.records.blocked,
+    }
+
+
+def _member(report: RingReport, place: Place) -> dict[str, Any]:
+    node, arc = report.nodes.get(place.member), report.arc(place.member)
+    return {
+        "address": str(place.member),
+        "id": f"{place.member.identifier:040x}",
+        "incarnation": place.member.incarnation,
+        "pid": None if node is None else node.pid,
+        "standing": place.standing,
+        "cut_off": place.cut_off,
+        "predecessor": None if place.predecessor is None else str(place.predecessor),
+        "successors": [str(member) for member in place.successors],
+        "suspects": [str(member) for member in place.suspects],
+        "dead": [str(member) for member in place.dead],
+        "arc_share": report.arc_share(place.member),
+        "keys_owned": 0 if arc is None else arc.blocks,
+        "keys_short_of_copies": 0 if arc is None else arc.short,
+        "blocks_held": None if node is None else node.blocks,
+        "bytes_held": None if node is None else node.block_bytes,
+    }
+
+
+def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
+    """Return a table and the problems. Members are numbered in ring order, and silent nodes as x1,
+    x2 and so on; the lists of successors use these numbers."""
+    numbers = {place.member: str(n) for n, place in enumerate(report.census.places, 1)}
+    numbers |= {silent.member: f"x{n}" for n, silent in enumerate(report.census.silent, 1)}
+    state = "whole" if report.whole else "NOT WHOLE"
+    size = len(report.census.ring())
+    lines = [f"cluster {report.cluster_id}: a ring of {size}, {state}", ""]
+    width = column_of(numbers)
+    lines.append(
+        f"{'':>4} {'address':<{width}}{'id':<10}{'arc':>6}{'keys':>8}{'short':>7}"
+        f"{'held':>8}{'MB':>9}  {'pred':<5}successors"
+    )
+    for place in report.census.places:
+        lines.append(_line(report, place, numbers, width))
+    for silent in report.census.silent:
+        lines.append(f"{numbers[silent.member]:>4} {silent.member!s:<{width}}{silent.why}")
+    lines += ["", *_copies(report), *_suspicions(report, numbers), *_verdict(report)]
+    if report.whole and not findings:
+        lines.append("the ring is ideal")
+    return "\n".join([*lines, *told(findings)])
+
+
+def _line(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
+    entry = _member(report, place)
+    held = "?" if entry["blocks_held"] is None else str(entry["blocks_held"])
+    megabytes = "?" if entry["bytes_held"] is None else f"{entry['bytes_held'] / 1e6:.1f}"
+    before = "-" if place.predecessor is None else _number(place.predecessor, numbers)
+    after = "cut off" if place.cut_off else _list(place, numbers)
+    if place.standing != "member":
+        after = f"is no member: {place.standing}"
+    return (
+        f"{numbers[place.member]:>4} {entry['address']:<{width}}{entry['id'][:8]:<10}"
+        f"{entry['arc_share']:>6.1%}{entry['keys_owned']:>8}{entry['keys_short_of_copies']:>7}"
+        f"{held:>8}{megabytes:>9}  {before:<5}{after}"
+    )
+
+
+def _number(member: Member, numbers: dict[Member, str]) -> str:
+    return numbers.get(member, str(member))
+
+
+def _list(place: Place, numbers: dict[Member, str]) -> str:
+    """Return a list of successors as numbers, with ranges for three or more in a row."""
+    if place.successors == (place.member,):
+        return "alone"
+    runs: list[list[str]] = []
+    for member in place.successors:
+        text = _number(member, numbers)
+        last = runs[-1][-1] if runs else ""
+        if text.isdigit() and last.isdigit() and int(text) == int(last) + 1:
+            runs[-1].append(text)
+        else:
+            runs.append([text])
+    return " ".join(f"{run[0]}-{run[-1]}" if len(run) > 2 else " ".join(run) for run in runs)
+
+
+def _copies(report: RingReport) -> list[str]:
+    blocks = sum(arc.blocks for arc in report.health.arcs)
+    copies = min(report.replicas, len(report.health.arcs))
+    if report.health.short:
+        least = "" if all(arc.exact for arc in report.health.arcs) else "at least "
+        text = f"copies: {least}{report.health.short} of {blocks} blocks have fewer than {copies}"
+    else:
+        text = f"copies: all of {blocks} blocks have {copies}"
+    lines = [text, *(f"copies: unknown: {problem}" for problem in report.health.problems)]
+    records = report.records
+    if records.records:
+        text = f"records: {len(records.short)} of {records.records} have too few members"
+        if records.blocked:
+            text += f"; {len(records.blocked)} have lost a majority of their members"
+        lines.append(text)
+    return lines
+
+
+def _suspicions(report: RingReport, numbers: dict[Member, str]) -> list[str]:
+    lines = []
+    for place in report.census.places:
+        for what, members in (("suspects", place.suspects), ("takes for dead", place.dead)):
+            if members:
+                named = " ".join(_number(member, numbers) for member in members)
+                lines.append(f"detector: {numbers[place.member]} {what} {named}")
+    return lines
+
+
+def _verdict(report: RingReport) -> list[str]:
+    held = [rule for rule in ("R1", "R2", "R3", "R5") if not _breaks(report, rule)]
+    lines = [f"invariants: {' '.join(held).replace('R3', 'R3 R4')} hold"] if held else []
+    lines += [f"invariants: {text}" for text in report.wrong]
+    lines += [f"not ideal: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
+    if (more := len(report.flaws) - FLAWS_SHOWN_MAX) > 0:
+        lines.append(f"not ideal: {more} more; --json lists them")
+    return lines
+
+
+def _breaks(report: RingReport, rule: str) -> bool:
+    return any(text.startswith(rule) for text in report.wrong)

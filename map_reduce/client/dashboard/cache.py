@@ -1,0 +1,167 @@
+"""Caches the dashboard's responses, so that all open pages share them.
+
+The cluster is asked only if a page wants an answer and the last one is old. Other pages then get
+the same answer. So fifty pages cost the cluster as much as one, and without a page there is no
+cost. The more work an answer needs, the longer it is used. So the questions need only a small
+share (``SHARE_MAX``) of a processor, here and on the node that answers.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+import logging
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from map_reduce.errors import ClusterError, MapReduceError
+
+log = logging.getLogger(__name__)
+
+
+FRESH_S = 1.0
+"""How long an answer is used at least."""
+
+
+SHARE_MAX = 0.02
+
+
+HELD_S_MAX = 5.0
+
+
+QUESTIONS_MAX = 200
+"""How many questions' answers are kept."""
+
+
+OPEN_S = 3.0
+"""A page that has asked this recently is still open, and will ask again soon."""
+
+
+WAIT_S_MAX = 30.0
+"""How long to wait for the first answer to a question that another page has asked."""
+
+
+class Shown(Protocol):
+    """The source of the page's data. Safe to use from many threads."""
+
+    def answer(self, question: str) -> Any:
+        """Answer a question with plain values, for JSON.
+
+        Args:
+            question: for example ``jobs``, ``ring`` or ``job/0123…``.
+
+        Raises:
+            KeyError: there is no such question.
+            MapReduceError: the question cannot be answered; the error says why.
+        """
+
+
+class Told(NamedTuple):
+    """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
+
+    packed: bytes
+    tag: str
+
+
+class _Question:
+    def __init__(self) -> None:
+        self.asking = threading.Lock()
+        self.told: Told | None = None
+        self.values: Any = None  # the last ones without a problem
+        self.until_s = 0.0
+        self.sent_s = -OPEN_S
+        self.sent = threading.Event()
+
+
+class SharedAnswers:
+    """The answers for all pages. Safe to use from many threads.
+
+    Args:
+        now_s: monotonic seconds.
+        worked_s: the processor time of the asking thread, in seconds.
+    """
+
+    def __init__(
+        self,
+        shown: Shown,
+        now_s: Callable[[], float] = time.monotonic,
+        worked_s: Callable[[], float] = time.thread_time,
+    ) -> None:
+        self._shown = shown
+        self._now_s = now_s
+        self._worked_s = worked_s
+        self._lock = threading.Lock()
+        self._questions: OrderedDict[str, _Question] = OrderedDict()
+
+    def get(self, question: str) -> Told:
+        """``{"values": …, "problem": ""}``. If there is a problem, the values are the last ones.
+
+        Raises:
+            KeyError: there is no such question.
+        """
+        with self._lock:
+            about = self._questions.setdefault(question, _Question())
+            self._questions.move_to_end(question)
+            if len(self._questions) > QUESTIONS_MAX:
+                self._questions.popitem(last=False)
+        if about.told is not None and self._now_s() < about.until_s:
+            return about.told
+        if about.asking.acquire(timeout=0 if about.told is not None else WAIT_S_MAX):
+            try:
+                if about.told is None or self._now_s() >= about.until_s:
+                    self._ask(question, about)
+            finally:
+                about.asking.release()
+        return about.told or _told(
+            None, "the cluster has not answered yet; this page asks again", False
+        )
+
+    def was_sent(self, question: str) -> None:
+        """Note that a page has received the answer."""
+        with self._lock:
+            about = self._questions.get(question)
+        if about is not None:
+            about.sent_s = self._now_s()
+            about.sent.set()
+
+    def last_words(self, patience_s: float) -> None:
+        """Let open pages see the end: wait until each recent question has been answered once
+        more."""
+        until_s = self._now_s() + patience_s
+        with self._lock:
+            open_ones = [
+                about for about in self._questions.values() if self._now_s() - about.sent_s < OPEN_S
+            ]
+        for about in open_ones:
+            about.until_s = 0.0
+            about.sent.clear()
+        for about in open_ones:
+            about.sent.wait(max(0.0, until_s - self._now_s()))
+
+    def _ask(self, question: str, about: _Question) -> None:
+        before_s, problem, gone = self._worked_s(), "", False
+        try:
+            about.values = self._shown.answer(question)
+        except KeyError:
+            with self._lock:
+                self._questions.pop(question, None)
+            raise
+        except MapReduceError as error:
+            problem, gone = str(error), not isinstance(error, ClusterError)
+        except Exception as error:  # a defect in this library: the page reports it and continues
+            log.exception("the dashboard cannot answer %s", question)
+            problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
+        about.told = _told(about.values, problem, gone)
+        rest_s = (self._worked_s() - before_s) / SHARE_MAX
+        about.until_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
+
+
+def _told(values: Any, problem: str, gone: bool) -> Told:
+    """Encode an answer. ``gone``: repeating the question would be useless."""
+    text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
+    data = text.encode("ascii")
+    return Told(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])

@@ -1,0 +1,125 @@
+"""Reads the dashboard's data about jobs that run inside this user's scripts."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import msgspec
+
+from map_reduce.client.dashboard.cache import Shown
+from map_reduce.client.dashboard.sources import ON_TERMINAL, Past, with_past
+from map_reduce.client.dashboard.views import job_of, line_of
+from map_reduce.client.history.records import as_past
+from map_reduce.client.history.sources import (
+    remembered,
+    scripts_memory,
+)
+from map_reduce.client.task_output import Unrepeated, task_of
+from map_reduce.errors import ConfigError, JobLostError, NoNodeError
+from map_reduce.messages import (
+    ENDED,
+)
+from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, look
+from map_reduce.util.environment import scripts_folder
+
+SEEN_MAX = 200
+"""Jobs that are remembered after their script has ended."""
+
+
+class ScriptsShown:
+    """Jobs inside scripts, and those of a cluster if there is one (the port ``Shown``)."""
+
+    def __init__(self, cluster: Shown | None) -> None:
+        self._cluster = cluster
+        self._lock = threading.Lock()
+        self._past = Past(scripts_memory())
+        self._seen: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
+        self._printed: dict[str, JobPrints] = {}
+
+    def answer(self, question: str) -> Any:
+        kind, _, about = question.partition("/")
+        if question == "jobs":
+            return self._all_jobs()
+        if kind == "job" and (told := self._job(about)) is not None:
+            return {**told, "runs": self._past.runs_of(told)}
+        if kind == "prints" and (told := self._prints(about)) is not None:
+            return told
+        if self._cluster is not None:
+            return self._cluster.answer(question)
+        if kind in ("job", "prints"):
+            raise JobLostError("no running script has this job")
+        if question == "ring":
+            raise NoNodeError("no cluster is known here, so there is no ring to see")
+        raise KeyError(question)
+
+    def _all_jobs(self) -> dict[str, Any]:
+        scripts = self._look()
+        told: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
+        told |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": []}
+        if self._cluster is not None:
+            told = self._cluster.answer("jobs")
+        jobs = [
+            {**line_of(line, ""), "program": _named(script)}
+            for script in scripts
+            for line in script.node.jobs
+        ]
+        jobs = with_past(jobs, self._past.lines())
+        jobs = sorted([*jobs, *told["jobs"]], key=lambda job: job["state"] in ENDED)
+        return {**told, "jobs": jobs, "scripts": len(scripts)}
+
+    def _job(self, job_id: str) -> dict[str, Any] | None:
+        """Return the job; None if no script has had it."""
+        self._look()
+        with self._lock:
+            script, job = self._seen.get(job_id, (None, None))
+        command = "" if script is None else script.command
+        where = "a script on this machine" if script is None else _named(script)
+        past = remembered(self._past.memory, job_id)
+        if past is not None:
+            past = msgspec.structs.replace(past, command=command or past.command)
+            timeline = past.timeline
+            if job and job.tasks and job.status.progress.phase in ENDED:
+                timeline = job.tasks.timeline  # has more details
+            return {**job_of(past, None, replicas=1, timeline=timeline), "where": where}
+        if job is None:
+            return None
+        shown = job_of(as_past(job.status, command), job.tasks, replicas=1, status=job.status)
+        return {**shown, "where": where}
+
+    def _prints(self, job_id: str) -> dict[str, Any] | None:
+        """Return the latest lines that a job's tasks have printed; None if no script has had the
+        job."""
+        self._look()
+        with self._lock:
+            prints, is_known = self._printed.get(job_id), job_id in self._seen
+        if prints is None:
+            is_known = is_known or remembered(self._past.memory, job_id) is not None
+            return {"lines": [], "before": 0} if is_known else None
+        lines = Unrepeated().of(job_id, prints.lines)
+        return {
+            "lines": [(task_of(line), "", line.text) for line in lines],
+            "before": prints.before,
+            "rest": ON_TERMINAL,
+        }
+
+    def _look(self) -> list[ScriptJobs]:
+        """Return the running scripts. Jobs of ended scripts stay as they were last seen."""
+        try:
+            scripts = list(look(scripts_folder()))
+        except OSError as error:
+            raise ConfigError(f"the job data of scripts cannot be read: {error}") from error
+        with self._lock:
+            for script in scripts:
+                for job in script.jobs:
+                    self._seen[job.status.job_id] = script, job
+                for prints in script.prints:
+                    self._printed[prints.job_id] = prints
+            for known in (self._seen, self._printed):
+                for job_id in list(known)[:-SEEN_MAX]:
+                    del known[job_id]
+        return [script for script in scripts if not script.ended]
+
+
+def _named(script: ScriptJobs) -> str:
+    return script.command or f"process {script.pid}"

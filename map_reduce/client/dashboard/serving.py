@@ -1,0 +1,104 @@
+"""Starts the dashboard, for a program or for ``map-reduce dashboard``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+import threading
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.dashboard.script_source import ScriptsShown
+from map_reduce.client.dashboard.server import PageServer
+from map_reduce.client.dashboard.sources import ClusterShown
+from map_reduce.errors import NoNodeError
+from map_reduce.server.status_file import command_here
+from map_reduce.session.cluster import Access
+from map_reduce.util.environment import ADDRESS_VARIABLE, state_folder
+
+LAST_WORDS_S_MAX = 2.5
+"""How long an ending program waits for open pages to fetch the end of its jobs."""
+
+
+def page_of(access: Access, started: Collection[Any] = (), port: int = 0) -> PageServer:
+    """Serve the page for a cluster that this program uses, until ``access`` is closed.
+
+    Args:
+        started: handles of the jobs that this program has started.
+
+    Raises:
+        ConfigError: the port is taken.
+    """
+
+    def command_of(job_id: str) -> str:
+        return command_here() if any(job.id == job_id for job in list(started)) else ""
+
+    where = "inside this program" if access.is_embedded else f"cluster {access.cluster_id[:8]}"
+    server = PageServer(ClusterShown(access, where, command_of), port=port)
+    access.close_first(partial(server.close, LAST_WORDS_S_MAX))
+    return server
+
+
+def serve(
+    address: str | None, certs: Path | None, port: int, host_names: Sequence[str], *, browser: bool
+) -> int:
+    """Run ``map-reduce dashboard`` until Ctrl-C.
+
+    Raises:
+        NoNodeError: there is no cluster at the given address.
+        ConfigError: the port is taken, or the certificates cannot be used.
+    """
+    with contextlib.ExitStack() as stays:
+        cluster = None
+        try:
+            access = open_cluster(address, certs)
+        except NoNodeError:
+            if address is not None or os.environ.get(ADDRESS_VARIABLE):
+                raise
+            print("No cluster is known here: the page shows what runs inside your scripts.")
+        else:
+            stays.callback(access.close)
+            cluster = ClusterShown(access, f"cluster {access.cluster_id[:8]}")
+        server = PageServer(ScriptsShown(cluster), port=port, reached_by=host_names)
+        stays.callback(server.close)
+        print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
+        sys.stdout.flush()
+        if browser and has_screen():
+            stays.enter_context(opened(server.link()))
+        threading.Event().wait()
+    return 0
+
+
+def has_screen() -> bool:
+    """Whether a browser would open a window; one inside the terminal would be in the way."""
+    if not sys.stdout.isatty():
+        return False
+    screens = ("DISPLAY", "WAYLAND_DISPLAY")
+    return sys.platform == "darwin" or any(os.environ.get(name) for name in screens)
+
+
+@contextlib.contextmanager
+def opened(link: str) -> Iterator[None]:
+    """Open the link in the user's browser.
+
+    The link is passed in a file that only this user can read. All users of a machine can read a
+    browser's command line, and could open the link first.
+    """
+    import webbrowser  # seldom needed
+
+    folder = state_folder()
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with tempfile.NamedTemporaryFile("w", dir=folder, suffix=".html", encoding="utf-8") as file:
+        file.write(
+            f'<!doctype html><meta http-equiv="refresh" content="0; url={escape(link)}">'
+            f'<a href="{escape(link)}">map-reduce</a>'
+        )
+        file.flush()
+        webbrowser.open(Path(file.name).as_uri())
+        yield

@@ -1,0 +1,71 @@
+"""Formats values for the messages and tables that people read."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from datetime import datetime
+
+from map_reduce.messages.identifiers import Member
+
+SHORT = 8
+
+
+def short(job_id: str) -> str:
+    """Return the beginning of an id, long enough for people to distinguish jobs."""
+    return job_id[:SHORT]
+
+
+def printable(text: str) -> str:
+    """Replace characters that could move a terminal's cursor, because others choose the names of
+    jobs."""
+    return "".join(letter if letter.isprintable() else "?" for letter in text)
+
+
+def column_of(members: Iterable[Member]) -> int:
+    """Return the width of the column for these addresses; names of pods, for example, are long."""
+    return max([20, *(len(str(member)) for member in members)]) + 2
+
+
+def missed(waiting_for: Iterable[object], here: Collection[str]) -> str:
+    """Return the nodes that a job waits for, as text.
+
+    Each is named by the last address that is known. It can have moved since: if it was followed
+    there by another node, which is one of ``here``, or by another missing one, the text says so.
+    """
+    names = []
+    for address, count in Counter(map(str, waiting_for)).items():
+        if count > 1:
+            names.append(f"{count} nodes that were at {address}")
+        else:
+            names.append(f"the node that was at {address}" if address in here else address)
+    return " and ".join(names)
+
+
+def phase_text(phase: str) -> str:
+    """Return a phase as people read it."""
+    return "waiting" if phase == "watched" else phase
+
+
+def size_text(size_bytes: float) -> str:
+    """Return a size with three digits and a decimal unit."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if size_bytes < 999.5:
+            return f"{size_bytes:.3g} {unit}"
+        size_bytes /= 1000
+    return f"{size_bytes:,.3g} TB"
+
+
+def time_text(time_s: float) -> str:
+    """Return milliseconds below one second, whole seconds from 100 s on."""
+    if time_s < 0.9995:
+        return f"{time_s * 1000:.3g} ms"
+    return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"
+
+
+ID_SHOWN = 12
+
+
+def clock_text(at_s: float) -> str:
+    """Return a time since 1970 on the user's clock."""
+    return datetime.fromtimestamp(at_s).strftime("%Y-%m-%d %H:%M")

@@ -1,0 +1,142 @@
+"""Tries a job's functions on a node before the job is submitted.
+
+Most first jobs fail when their functions are unpickled. So a node unpickles them once, before
+anything big is stored. For a job that sorts, it also maps a sample of the input, and returns the
+bounds between the ranges of its keys.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from functools import partial
+
+from map_reduce.client.failures import error_of
+from map_reduce.errors import (
+    BadKeyError,
+    ClusterError,
+    FunctionError,
+    NoNodeError,
+    UserCodeError,
+    WorkerDiedError,
+)
+from map_reduce.messages import (
+    HOLD_S_MAX,
+    CheckFunctions,
+    CheckVerdict,
+    Done,
+    Functions,
+    GetCheck,
+    Sampled,
+    SampleWork,
+    Split,
+    names,
+)
+from map_reduce.messages.identifiers import Member, identifier_of
+from map_reduce.session.cluster import Access, Hearing
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+CHECK_S_MAX = 10.0
+"""How long a submission waits at most for the check of its functions."""
+
+
+CHECK_POLL_S_MIN, CHECK_POLL_S_MAX = 0.001, 0.01
+
+
+CHECK_RETRY_S = 0.02
+"""Pause before all nodes are asked again; it doubles each time."""
+
+
+WORKERS_DIED_MAX = 2
+
+
+class FunctionCheck:
+    """Runs the checks of one job's functions."""
+
+    def __init__(self, access: Access, job_id: str, functions: Functions) -> None:
+        self._access = access
+        self._job_id = job_id
+        self._functions = functions
+        self._numbers = itertools.count()
+
+    def find_key_ranges(self, sample: tuple[Split, ...], ranges: int) -> Sampled:
+        """Have a node map the sample, and return the bounds between ranges of its keys.
+
+        Raises:
+            BadKeyError: the keys cannot be ordered.
+            FunctionError: the functions do not unpickle.
+        """
+        sampled, problem = None, "it takes too long"
+        try:
+            sampled = self.run(SampleWork(sample, ranges))
+        except (BadKeyError, FunctionError):
+            raise
+        except (UserCodeError, ClusterError) as error:
+            problem = str(error)
+        if sampled is None:
+            log.warning(
+                "a sample of the input could not be mapped, so job %s sorts in one task: %s",
+                self._job_id,
+                problem,
+            )
+        return sampled or Sampled(b"", 0)
+
+    def run(self, sample: SampleWork | None = None) -> Sampled | None:
+        """Have a node unpickle the functions and map the sample. If its worker process dies, ask
+        the next node.
+
+        This finds errors early, and the key ranges for sorting. The job does not depend on it: if
+        no node has answered after ``CHECK_S_MAX``, the result is None, and the job is submitted.
+
+        Raises:
+            UserCodeError: the error that the node has found.
+            WorkerDiedError: two worker processes died; a single one could have another reason.
+        """
+        deadline_s = time.monotonic() + CHECK_S_MAX
+        pause, pause_s = threading.Event(), CHECK_RETRY_S
+        workers_died = 0
+        position = identifier_of(self._job_id)
+        while time.monotonic() < deadline_s:
+            for member in self._access.patiently(partial(self._access.locate, position)):
+                try:
+                    return self._run_on(member, sample, deadline_s)
+                except WorkerDiedError:
+                    workers_died += 1
+                    if workers_died == WORKERS_DIED_MAX:
+                        raise
+                except ClusterError as error:
+                    log.info("%s did not check the functions: %s", member, error)
+            pause.wait(max(0.0, min(pause_s, deadline_s - time.monotonic())))
+            pause_s *= 2
+        log.warning(
+            "job %s: no node has checked its functions within %g s", self._job_id, CHECK_S_MAX
+        )
+        return None
+
+    def _run_on(
+        self, member: Member, sample: SampleWork | None, deadline_s: float
+    ) -> Sampled | None:
+        check_id = names.check(self._job_id, next(self._numbers))
+        message = CheckFunctions(check_id, self._functions, sample)
+        self._access.peers.request(member.address, message, Done)
+        with self._access.hearing(check_id) as waiter:
+            verdict = self._await_verdict(member, check_id, waiter, deadline_s)
+        if verdict.failure is not None:
+            raise error_of(verdict.failure)
+        return verdict.sampled
+
+    def _await_verdict(
+        self, member: Member, check_id: str, waiter: Hearing, deadline_s: float
+    ) -> CheckVerdict:
+        pause_s = CHECK_POLL_S_MIN
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            message = GetCheck(check_id, waiter.listen(min(left_s, HOLD_S_MAX)))
+            verdict = self._access.peers.request(member.address, message, CheckVerdict)
+            if verdict.ready:
+                return verdict
+            waiter.pause(pause_s, max(0.0, deadline_s - time.monotonic()))
+            pause_s = min(2 * pause_s, CHECK_POLL_S_MAX)
+        raise NoNodeError(f"node {member} did not unpickle the functions in time")

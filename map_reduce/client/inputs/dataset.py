@@ -1,0 +1,118 @@
+"""Inputs that are stored in the ring, and kept while jobs read them.
+
+A dataset is an input that is stored once in the ring and read by any number of jobs: a job
+without input that owns the blocks. So its blocks are kept, copied and deleted like those of any
+job, whichever node dies. Each block is one split, in order.
+"""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.inputs.kinds import AnyInput, RingInput
+from map_reduce.errors import (
+    JobError,
+)
+from map_reduce.messages import (
+    BlockRef,
+    Split,
+    size_bytes_of,
+)
+
+
+class InRing:
+    """Data of a client that is in the ring and can be the input of jobs.
+
+    While a job reads it, it is not deleted; it is deleted as soon as the last such job has ended.
+    """
+
+    def __init__(self) -> None:
+        self._lock_of_uses = threading.Lock()
+        self._uses = 0
+        self._unwanted = False
+
+    def as_source(self) -> AnyInput:
+        """Return the input for a job; wait until it is there."""
+        raise NotImplementedError
+
+    def fetch_block(self, ref: BlockRef, path: Path) -> Path:
+        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        raise NotImplementedError
+
+    def hold(self) -> None:
+        """Note that a job reads it from now on."""
+        with self._lock_of_uses:
+            self._uses += 1
+
+    def let_go(self) -> None:
+        """Note that this job has ended."""
+        with self._lock_of_uses:
+            self._uses -= 1
+            due = self._unwanted and not self._uses
+        if due:
+            self._delete()
+
+    def release(self) -> None:
+        """Let the cluster delete it: at once, or as soon as the jobs that read it have ended."""
+        with self._lock_of_uses:
+            self._unwanted = True
+            due = not self._uses
+        if due:
+            self._delete()
+
+    def _delete(self) -> None:
+        raise NotImplementedError
+
+
+class Dataset(InRing):
+    """What :meth:`ServerInterface.dataset` returns; pass it to ``startup`` in place of the data.
+
+    A ``with`` block releases it at its end. It is deleted as soon as it is released and no job
+    reads it any more, or when its time is up.
+
+    Attributes:
+        id: of the job that owns its blocks, as shown by ``map-reduce jobs``.
+        size_bytes: of its blocks, in one copy.
+    """
+
+    def __init__(self, job: InRing, job_id: str, splits: tuple[Split, ...]) -> None:
+        super().__init__()
+        self.id = job_id
+        self.size_bytes = sum(map(size_bytes_of, splits))
+        self._job = job
+        self._splits = splits
+        self._deleted = False
+
+    def __repr__(self) -> str:
+        return f"<Dataset {self.id}, {len(self._splits)} blocks, {self.size_bytes:,} bytes>"
+
+    def as_source(self) -> AnyInput:
+        """Return the input for ``startup``. Raises JobError if the dataset was released."""
+        if self._deleted:
+            raise JobError(f"dataset {self.id} was released; store it again")
+        return RingInput(self._splits)
+
+    def fetch_block(self, ref: BlockRef, path: Path) -> Path:
+        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        return self._job.fetch_block(ref, path)
+
+    def _delete(self) -> None:
+        self._deleted = True
+        self._job.release()
+
+    def __enter__(self) -> Dataset:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+def no_map(key: Any, value: Any) -> list[Any]:
+    """The map function of a dataset's job. It is never called."""
+    return []
+
+
+def no_reduce(key: Any, values: list[Any]) -> None:
+    """The reduce function of a dataset's job. It is never called."""

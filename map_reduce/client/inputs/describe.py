@@ -1,0 +1,204 @@
+"""Describes the data that a user passes as an input, without reading it.
+
+=====================================  =======================================================
+a str or a Path                        a file, or a pattern for several: ``map(line_number, line)``
+a list or tuple of Paths               these files
+:class:`map_reduce.Files`              files, with an encoding
+:class:`map_reduce.Csv`                tables: ``map(line_number, row)``
+:class:`map_reduce.JsonLines`          JSON: ``map(line_number, value)``
+:class:`map_reduce.JsonArray`          JSON: ``map(index, item)``
+:class:`map_reduce.Parquet`            Parquet and Arrow files: ``map(row_number, row)``
+:class:`map_reduce.TextRecords`        longer records: ``map(line_number, record)``
+:class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
+a data frame or a table of pyarrow     ``map(row_number, row)``
+a mapping                              ``map(key, value)``
+a job's handle                         ``map(key, result)`` of what it results in
+a :class:`Dataset`                     as what it was made of
+a list or tuple with one of these two  several inputs, one after another
+any other iterable                     ``map(index, item)``, indices from 0
+=====================================  =======================================================
+
+Files come in the order given, the matches of a pattern in the order of their names.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from map_reduce.client.inputs.dataset import InRing
+from map_reduce.client.inputs.file_listing import encoded_options, list_files
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
+from map_reduce.client.user_warnings import warn
+from map_reduce.errors import (
+    InputEncodingError,
+    InputMissingError,
+    InputTypeError,
+)
+from map_reduce.files import Files
+from map_reduce.messages import (
+    Rows,
+    TextFormat,
+)
+from map_reduce.readers.frames import FrameRows, is_frame, unfinished
+
+
+def as_several(data: Any) -> Sequence[Any]:
+    """Return the inputs in ``data``: several if it is a list or tuple that contains files such as
+    ``Csv(…)``, results of other jobs or datasets, otherwise one. Each element then means the same
+    as if given alone."""
+    if isinstance(data, list | tuple) and any(
+        issubclass(kind, InRing | Files) for kind in set(map(type, data))
+    ):
+        return data
+    return (data,)
+
+
+def held(data: Any) -> list[InRing]:
+    """Hold the inputs that are in the ring, and return them; the caller has to let them go."""
+    reads = [part for part in as_several(data) if isinstance(part, InRing)]
+    for part in reads:
+        part.hold()
+    return reads
+
+
+def read_inputs(data: Any, *, may_leave_out: bool = False) -> list[AnyInput]:
+    """Read all inputs of :func:`as_several`. Raises as :func:`read_input` and
+    :meth:`InRing.as_source`."""
+    names: dict[str, str] = {}
+    return [
+        part.as_source() if isinstance(part, InRing) else read_input(part, may_leave_out, names)
+        for part in as_several(data)
+    ]
+
+
+def read_input(
+    data: Any, may_leave_out: bool = False, names: dict[str, str] | None = None
+) -> ItemInput | FileInput:
+    """Tell what ``data`` is. Opens no file and takes nothing from an iterator, but looks up
+    addresses.
+
+    ``may_leave_out``: unreadable files are no error, as long as there are others.
+    ``names``: the addresses of the job's other inputs, by the names of their files.
+
+    Raises:
+        InputTypeError: the data is neither files, nor a mapping, nor an iterable.
+        InputMissingError: a file does not exist, or a pattern matches none.
+        InputUnreadableError: a path is a directory or something else that is not a file.
+        InputEncodingError: there is no such encoding, or no such error handler.
+    """
+    names = {} if names is None else names
+    if isinstance(data, Files):
+        if not data.paths:
+            raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
+        _check_encoding(data.encoding, data.errors)
+        form = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
+        return list_files(
+            data.paths, form, may_leave_out, names, encoded_options(data.storage_options)
+        )
+    if isinstance(data, os.PathLike):
+        return list_files((data,), TextFormat(), may_leave_out, names)
+    if isinstance(data, str):
+        try:
+            return list_files((data,), TextFormat(), may_leave_out, names)
+        except InputMissingError as error:
+            if not re.search(r"\s", data) or os.path.lexists(data):
+                raise
+            raise InputMissingError(
+                f"{error}; to map the text itself, pass a list: [text]"
+            ) from None
+    if isinstance(data, bytes | bytearray | memoryview):
+        raise InputTypeError(
+            f"the input is {type(data).__name__}, which has several meanings; pass "
+            "data.decode().splitlines() for its lines, [data] for one item, or the path of a file "
+            "as a str"
+        )
+    if is_frame(data):
+        rows = FrameRows.of(data)
+        return ItemInput(rows, keyed=False, length=len(rows))
+    if method := unfinished(data):
+        raise InputTypeError(
+            f"the input is a {type(data).__name__}, whose rows are not calculated yet; pass the "
+            f"result of its {method}()"
+        )
+    if isinstance(data, Mapping):
+        return ItemInput(data.items(), keyed=True, length=len(data))
+    if isinstance(data, list | tuple):
+        paths = _paths_among(data)
+        if paths:
+            return list_files(paths, TextFormat(), may_leave_out, names)
+        _warn_of_names(data)
+        return ItemInput(data, keyed=False, length=len(data))
+    try:
+        iter(data)
+    except TypeError:
+        raise InputTypeError(
+            f"the input is of type {type(data).__name__}; pass a list or another iterable of "
+            "items, a mapping, the path of a file, or map_reduce.job.Files(...)"
+        ) from None
+    try:
+        length = len(data)
+    except TypeError:
+        length = None
+    return ItemInput(data, keyed=False, length=length)
+
+
+def _paths_among(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
+    """Return ``data`` if all items are Paths, or an empty list if none is.
+
+    Raises:
+        InputTypeError: only some items are Paths.
+    """
+    kinds = set(map(type, data))
+    if any(issubclass(kind, Files) for kind in kinds):
+        raise InputTypeError(
+            "the input has Files(...) among its items; name all files in one: Files('a', 'b')"
+        )
+    of_paths = {kind for kind in kinds if issubclass(kind, os.PathLike)}
+    if not of_paths:
+        return []
+    if of_paths != kinds:
+        index = next(i for i, item in enumerate(data) if type(item) not in of_paths)
+        raise InputTypeError(
+            f"some items of the input are paths, but item {index} is of type "
+            f"{type(data[index]).__name__}; pass Paths only to read files, or, to map the paths "
+            "themselves, str(path)"
+        )
+    return list(data)
+
+
+def _warn_of_names(data: list[Any] | tuple[Any, ...]) -> None:
+    """Warn if items are names of files, as from ``glob.glob("*.txt")``: map gets only the names."""
+    some = data[:3]
+    if some and all(type(item) is str and "\n" not in item and _is_file(item) for item in some):
+        warn(
+            "the input is a list of file names, so map gets these names, not the lines of the "
+            "files. To read the files, pass Files(*names)"
+        )
+
+
+def _is_file(path: str) -> bool:
+    try:
+        return os.path.isfile(path)
+    except ValueError:  # a null character
+        return False
+
+
+def _check_encoding(encoding: str, errors: str) -> None:
+    try:
+        "".encode(encoding)
+        b"".decode(encoding)
+    except (LookupError, ValueError):  # a UnicodeError and a null character are ValueErrors
+        raise InputEncodingError(
+            f"{encoding!r} is not a text encoding that Python knows; try 'utf-8' or 'latin-1'"
+        ) from None
+    try:
+        codecs.lookup_error(errors)
+    except (LookupError, ValueError):
+        raise InputEncodingError(
+            f"errors={errors!r} is not a way to handle invalid bytes; it can be 'strict', "
+            "'replace', 'ignore', 'backslashreplace' or 'surrogateescape'"
+        ) from None

@@ -1,0 +1,95 @@
+"""Fixes the length of a file that another program may still be writing."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import signal
+
+from map_reduce.messages import FileStamp, FileText, TextFormat
+from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.lines import (
+    LOOK_BYTES,
+    line_ends,
+    look,
+)
+from map_reduce.readers.storage.compression import packing_of
+from map_reduce.readers.storage.local import OpenFile, ending_of, last_bytes, unreadable
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+
+def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
+    """Return all of a file, as it is now, as one split, and its stamp."""
+    try:
+        status = os.fstat(file.fileno())
+        size = status.st_size
+        last = last_bytes(file, size)
+        if size and not last.endswith(b"\n"):
+            with contextlib.suppress(OSError):  # local file systems have it wait for a write
+                os.lseek(file.fileno(), size - 1, os.SEEK_HOLE)
+            status = os.fstat(file.fileno())
+            size = _line_end(path, file, format, size, status.st_size)
+            last = last_bytes(file, size)
+    except OSError as error:
+        raise unreadable(path, error) from error
+    stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
+    ending = ending_of(last, status)
+    return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
+
+
+def _line_end(path: str, file: OpenFile, format: TextFormat, size: int, grown: int) -> int:
+    """Return the end of the last complete line of a file that had ``size`` bytes and has ``grown``
+    since.
+
+    If no other program writes to it, its last line is complete as it is. Others write a few
+    kilobytes at a time, and so end in the middle of a line.
+    """
+    kind = kind_of(format)
+    is_written = grown == size and _is_written(file)
+    if not (kind.unit and kind.is_text) or kind.is_scanned or not (grown > size or is_written):
+        return size
+    first = file.read_at(0, LOOK_BYTES)
+    if packing_of(first, path):
+        return size
+    ends = line_ends(look(first, kind.asked(format), path)[0])
+    width = len(ends.mark)
+    if is_written:
+        start = max(0, size - LOOK_BYTES)
+        start -= start % width
+        end = ends.last(file.read_at(start, size - start))
+        if end and start + end < size:
+            log.info("%s is being written: its last line is not complete, and left out", path)
+        return start + end if end else size
+    start = size - size % width
+    more = file.read_at(start, min(LOOK_BYTES, grown - start))
+    return start + ends.first(more) if ends.first(more) else grown
+
+
+def _is_written(file: OpenFile) -> bool:
+    """Whether another process has opened the file for writing. False if that cannot be known."""
+    number = file.fileno()
+    try:
+        # The system grants this lease only if nobody can write. If somebody opens the file just
+        # now, it sends the signal, which is ignored by default.
+        fcntl.fcntl(number, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(number, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(number, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except AttributeError:  # only Linux has leases
+        return False
+    except OSError as error:
+        return error.errno == errno.EAGAIN and not _is_written_here(os.fstat(number))
+    return False
+
+
+def _is_written_here(status: os.stat_result) -> bool:
+    """Whether this process itself has opened the file for writing, and perhaps forgotten it."""
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # it was closed since
+            can_write = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
+            if can_write and os.path.samestat(os.fstat(number), status):
+                return True
+    return False

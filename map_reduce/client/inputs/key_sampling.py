@@ -1,0 +1,129 @@
+"""Samples records from all parts of an input, to divide the keys of a sorting job into ranges.
+
+They are spread evenly, over items by number and over text by bytes, so that they represent an
+input that is already sorted, or whose parts differ. Line numbers between the beginnings of files
+are estimates. The choice of records only affects how even the ranges are.
+
+The records are shuffled, always in the same way, so that if time runs out, those that were
+mapped are also from all parts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
+from map_reduce.client.inputs.reservoir import (
+    BYTES_MAX,
+    RECORDS_MAX,
+    ItemReservoir,
+    Picked,
+    pickled_size,
+)
+from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.errors import InputError
+from map_reduce.jobs.scheduling.ledger import PARTITION_INPUT_BYTES
+from map_reduce.messages import InlineItems, Split, UnreadFiles
+from map_reduce.readers.frames import FrameRows
+from map_reduce.shipping.items import pickle_items
+from map_reduce.util.lazy import Late
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs import file_splits
+    from map_reduce.readers import kinds
+else:  # only for files
+    file_splits = Late("map_reduce.client.inputs.file_splits")
+    kinds = Late("map_reduce.readers.kinds")
+
+PLACES, PLACES_MAX = 32, 1024
+"""The fewest and the most places in files from which records are taken."""
+
+
+RING_SPLITS_MAX = 8
+"""Splits that are read if the input is already in the ring."""
+
+
+INPUTS_MAX = 32
+
+
+_SEED = 1
+
+
+def sample_for_sorting(sources: Sequence[AnyInput | SampleInput]) -> tuple[Split, ...]:
+    """Return sampled records of all inputs, as splits.
+
+    Items must have been read already, through :func:`.reservoir.with_reservoir`.
+    """
+    splits = tuple(split for source in sources for split in _sample_source(source))
+    return _some_of(splits, INPUTS_MAX)
+
+
+def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
+    if isinstance(source, FileInput):
+        return picked_lines(source)
+    if isinstance(source, RingInput):
+        readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
+        return _some_of(tuple(readable))
+    if isinstance(source, SampleInput):
+        return picked_of_sample(source)
+    if isinstance(source.records, FrameRows):
+        return picked_rows(source.records)
+    assert isinstance(source.records, ItemReservoir)
+    return _packed(source.records.sample())
+
+
+def _some_of(splits: tuple[Split, ...], most: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
+    """Return a few splits, evenly spaced; the job reads the beginning of each."""
+    return splits[:: -(-len(splits) // most) or 1]
+
+
+def picked_rows(rows: FrameRows) -> tuple[InlineItems]:
+    """Return some rows of a data frame."""
+    every = -(-len(rows) // RECORDS_MAX) or 1
+    records = [(at, row, "", at) for at, row in rows.sample(every)]
+    return _packed(records[:: -(-pickled_size(records) // BYTES_MAX)])
+
+
+def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
+    """Return records of a sample, whose pieces already come from all parts of the input."""
+    splits: list[Split] = []
+    records: list[Picked] = []
+    for piece in sample.pieces:
+        if isinstance(piece, file_splits.TextBlock):
+            records += piece.records(BYTES_MAX // PLACES)
+        else:
+            splits.append(piece)
+    return (*splits, *(_packed(_thinned(records)) if records else ()))
+
+
+def picked_lines(files: FileInput) -> tuple[InlineItems]:
+    """Return lines of files. Unreadable files are left out, because the job will report them."""
+    records: list[Picked] = []
+    places, length = _places_in(files), BYTES_MAX // PLACES
+    with contextlib.suppress(InputError, OSError):
+        for block in file_splits.lines_from_all_over(files, places, length):
+            records += block.records(length)[:: places // PLACES]
+    return _packed(_thinned(records))
+
+
+def _places_in(files: FileInput) -> int:
+    """Return from how many places to take records: one for each partition, if places are cheap.
+
+    If the input is in the order of its keys, all between two places becomes one partition."""
+    kind = kinds.kind_of(files.format)
+    if files.stored or not (kind.is_text and kind.unit):
+        return PLACES
+    return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
+
+
+def _thinned(records: list[Picked]) -> list[Picked]:
+    records = records[:: -(-len(records) // RECORDS_MAX) or 1]
+    return records[:: min(pickled_size(records) // BYTES_MAX, len(records) // PLACES) or 1]
+
+
+def _packed(records: list[Picked]) -> tuple[InlineItems]:
+    random.Random(_SEED).shuffle(records)
+    return (InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, True, picked=True),)

@@ -1,0 +1,44 @@
+"""Decides whether a job needs the numbers of its input lines."""
+
+from __future__ import annotations
+
+import dis
+from types import FunctionType, MethodType
+
+from map_reduce.job import Job
+
+_SEE_ALL = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
+"""Names of functions that can read variables without naming them."""
+
+
+_ORIGIN = b"\x06origin"
+"""That name as pickle and marshal write it, after its length; not as a part of any text."""
+
+
+def needs_numbers(job: Job, pickled: bytes) -> bool:
+    """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
+
+    They do if its map function uses its first argument, as far as its code tells, if the script's
+    functions name ``origin``, and if bad records are listed. If other code asks for the origin, the
+    worker counts the lines then.
+
+    Args:
+        pickled: the job's functions, with everything that they use.
+    """
+    function, before = job.map, 0
+    if isinstance(function, MethodType):
+        function, before = function.__func__, 1
+    elif type(function).__module__ == "map_reduce.maps":
+        function, before = type(function).__call__, 1
+    if not isinstance(function, FunctionType) or job.options.skip or _ORIGIN in pickled:
+        return True
+    code = function.__code__
+    if code.co_argcount <= before or not _SEE_ALL.isdisjoint(code.co_names):
+        return True
+    key = code.co_varnames[before]
+    return key in code.co_cellvars or any(
+        instruction.argval == key
+        or (type(instruction.argval) is tuple and key in instruction.argval)
+        for instruction in dis.get_instructions(code)
+        if "FAST" in instruction.opname
+    )

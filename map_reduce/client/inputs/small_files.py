@@ -1,0 +1,62 @@
+"""Lets small files share splits.
+
+A split costs a task: half a millisecond, an entry in the job's ledger, and a map output that
+repeats its keys. So if there are more files than a job needs splits, neighbouring files share
+one, in order:
+
+- **Not too few.** A job has as many splits as for one large file of the same total size, and at
+  least as many as its slots can use: each of sixteen one-line files may need an hour of work. If
+  there are fewer files than that, each is a split.
+- **Not too large.** Files that share a split are together no longer than a file that is not cut.
+- **Even.** Of all ways to get this number of splits, take one whose longest split is shortest.
+
+For a given size limit, filling one split after another gives the fewest splits (``_fill``), and
+a larger limit gives fewer. So bisection finds both limits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+
+FILES_PER_SPLIT_MAX = 500
+"""A message to a node names them all, and with the longest possible paths these take half of it.
+Reading so many takes 5 to 10 ms, so a task's half millisecond no longer matters."""
+
+
+def shared(
+    sizes: Sequence[int], run_ends: Sequence[int], bytes_max: int, splits_min: int
+) -> list[range]:
+    """Return ranges of neighbours that share a split: all of ``sizes``, in order.
+
+    Args:
+        sizes: bytes of each file, or of each part of a file.
+        run_ends: for each file, the end of the range of neighbours that are allowed to share a
+            split.
+        bytes_max: largest size of a split of several files.
+        splits_min: the fewest splits, if there are enough sizes.
+    """
+    if len(sizes) <= splits_min:
+        return [range(at, at + 1) for at in range(len(sizes))]
+    ends = list(accumulate(sizes, initial=0))
+
+    def ordered(bound: int) -> int:
+        return -len(_fill(ends, run_ends, bound))
+
+    bounds = range(bytes_max + 1)
+    largest = bisect_right(bounds, -splits_min, key=ordered) - 1
+    even = bisect_left(bounds, ordered(largest), hi=largest, key=ordered)
+    return _fill(ends, run_ends, even)
+
+
+def _fill(ends: Sequence[int], run_ends: Sequence[int], bytes_max: int) -> list[range]:
+    """Return the fewest ranges of at most ``bytes_max``; a larger file has a range of its own."""
+    found = []
+    at = 0
+    while at < len(run_ends):
+        end = bisect_right(ends, ends[at] + bytes_max, at + 1) - 1
+        end = max(at + 1, min(end, run_ends[at], at + FILES_PER_SPLIT_MAX))
+        found.append(range(at, end))
+        at = end
+    return found

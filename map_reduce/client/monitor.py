@@ -1,0 +1,195 @@
+"""Follows the state of one submitted job until it ends.
+
+The client asks the master first, and then other nodes that know the job. The master holds its
+answer until there is news of the job, if it was the last node to answer. All other nodes answer at
+once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Sequence
+
+from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.formatting import missed, short
+from map_reduce.client.inputs.dataset import InRing
+from map_reduce.client.progress import JobProgress, TimeSeen
+from map_reduce.client.progress_bar import Bar
+from map_reduce.client.submission import Submitted
+from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutError
+from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus
+from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
+from map_reduce.session.cluster import Access
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
+"""If no node tells the client when the job has ended, the pause between two questions is a share of
+the time waited so far, within bounds. So a short job ends without delay, and a long one is asked
+rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
+
+MISSING_S_MAX = 5.0
+"""How long a job waits for nodes before the user is told: one that restarts is back by then."""
+
+
+class JobMonitor:
+    """Asks for the status of a job, waits for its end, and remembers its final status.
+
+    Args:
+        began_s: when this client began to submit the job; None if another client did.
+        inputs: the pinned inputs of the job. They are unpinned when it ends or is released.
+
+    Attributes:
+        timer: measures the job's time as this client sees it.
+        is_released: whether the cluster was asked to delete the job.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        submitted: Submitted,
+        name: str,
+        *,
+        show_progress: bool | None,
+        began_s: float | None,
+        inputs: Sequence[InRing],
+    ) -> None:
+        self.timer = TimeSeen(began_s)
+        self.is_released = False
+        self._access = access
+        self._job_id = submitted.job_id
+        self._name = name
+        self._show_progress = show_progress
+        self._inputs = list(inputs)
+        self._poller = JobSource(access, submitted.job_id, submitted.master)
+        self._final_status: JobStatus | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the job was still running at the last request."""
+        return self._final_status is None and not self.is_released
+
+    def status(self, first_part: int = 0, *, tally: bool = False, hold_s: float = 0.0) -> JobStatus:
+        """Return the job's status. If the job still runs, the answer can take up to ``hold_s``.
+
+        The final status, with the first parts of the results, is fetched only once.
+        """
+        if self._final_status is not None and not first_part:
+            return self._final_status
+        if self.is_released:
+            raise JobError(f"job {self._job_id} was released before its end")
+        try:
+            self._access.check_usable()
+        except ClusterError as error:
+            raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
+        status = self._poller.status(first_part, tally, hold_s=hold_s)
+        ended = status.progress.phase in ENDED
+        self.timer.saw(ended, self._poller.asked_s, time.monotonic())
+        if ended and not first_part:
+            self._final_status = status
+            self._unpin_inputs()
+        return status
+
+    def cancel(self) -> None:
+        """Cancel the job, unless it is known to have ended. Raises ClusterError."""
+        if self._final_status is None:
+            self._access.check_usable()
+            self._poller.tell(CancelJob(self._job_id))
+
+    def release(self) -> None:
+        """Ask the cluster to delete the job. If that fails, the job expires later by itself."""
+        self._unpin_inputs()
+        if not self.is_released:
+            self.is_released = True
+            with contextlib.suppress(ClusterError):
+                self._access.check_usable()
+                self._poller.release()
+
+    def timeout_error(self, timeout_s: float | None) -> JobTimeoutError:
+        """Return the error for a wait that has timed out."""
+        return JobTimeoutError(
+            f"job {self._job_id} has not ended within {timeout_s:g} s; it is still running"
+        )
+
+    def wait(self, start_s: float, timeout_s: float | None) -> JobStatus:
+        """Return the status at the end of the job, and show its progress meanwhile.
+
+        Raises:
+            JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``.
+            JobLostError: no node has answered for too long, or the session was closed.
+        """
+        deadline_s = math.inf if timeout_s is None else start_s + timeout_s
+        lost_since_s: float | None = None  # since when no node has answered
+        blocked_since_s: float | None = None  # since when the job waits for nodes
+        bar = Bar(self._name, self._show_progress)
+        redraw_s = POLL_S_MAX if bar.is_shown else HOLD_S_MAX
+        with bar, self._access.hearing(self._job_id) as waiter:
+            while True:
+                now_s = time.monotonic()
+                hold_s_max = min(redraw_s, self._access.hold_s_max(now_s - start_s))
+                hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))
+                silences = self._access.peers.silences
+                try:
+                    status = self.status(hold_s=hold_s)
+                except (ClusterError, JobLostError) as error:
+                    now_s = time.monotonic()
+                    lost_since_s = lost_since_s or now_s
+                    if self._access.is_closed:
+                        raise JobLostError(self._closed_message()) from error
+                    is_silent = self._access.peers.silences > silences
+                    limit_s = CLUSTER_SILENT_S if is_silent else JOB_LOST_S
+                    if now_s - lost_since_s > limit_s or not self._access.is_open:
+                        raise JobLostError(
+                            f"job {self._job_id} could not be reached for "
+                            f"{now_s - lost_since_s:.0f} s ({error})"
+                        ) from error
+                else:
+                    lost_since_s = None
+                    if status.progress.phase in ENDED:
+                        return status
+                    if not status.waiting_for:
+                        blocked_since_s = None
+                    elif blocked_since_s is None:
+                        blocked_since_s = now_s
+                    elif now_s - blocked_since_s > MISSING_S_MAX:
+                        self._warn_of_missing_nodes(status, bar)
+                        blocked_since_s = math.inf  # warn only once
+                    bar.show(JobProgress.of(status.progress))
+                    self._access.follow_members()
+                now_s = time.monotonic()
+                if now_s >= deadline_s:
+                    raise self.timeout_error(timeout_s)
+                pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
+                pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
+                waiter.pause(pause_s, pause_s_max)
+
+    def _warn_of_missing_nodes(self, status: JobStatus, bar: Bar) -> None:
+        nodes = missed(status.waiting_for, [str(member) for member in self._access.last_members])
+        text = (
+            f"job {short(self._job_id)} waits for {nodes}: most nodes with its state do not "
+            "answer. Start them again; if they are lost for good, delete the job: "
+            f"map-reduce release {short(self._job_id)}{self._access.flags}"
+        )
+        if bar.is_shown:
+            bar.say(f"map-reduce: {text}")
+        else:
+            log.warning("%s", text)
+
+    def _closed_message(self) -> str:
+        if self._access.is_embedded:
+            return (
+                f"job {self._job_id} ended when its ServerInterface was closed; fetch results "
+                "before that, inside the `with` block"
+            )
+        return (
+            f"the ServerInterface of job {self._job_id} was closed. The job is still running: "
+            f'ServerInterface().attach("{short(self._job_id)}") follows it'
+        )
+
+    def _unpin_inputs(self) -> None:
+        while self._inputs:
+            with contextlib.suppress(IndexError):  # another thread does the same
+                self._inputs.pop().let_go()

@@ -1,0 +1,114 @@
+"""Displays a job that is the value of a notebook cell.
+
+The display shows live progress, and then the results or the failure. It uses no widgets and no
+styles of its own. So it looks like the notebook, in light and dark, and is still there when a
+saved notebook is opened.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Any
+
+from map_reduce.client.failures import error_of
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import bar_html, display_of_kernel, escape
+from map_reduce.errors import MapReduceError, shortened, shown
+from map_reduce.messages import ENDED, JobStatus
+
+ROWS_MAX = 10
+"""Results in the table of a job."""
+
+
+CELL_CHARACTERS_MAX = 200
+
+
+UPDATE_S = 0.5
+
+
+class JobCard:
+    """The display below a cell whose value is a job.
+
+    Args:
+        text: shown if there is no HTML.
+        ask: returns the job's status. Raises MapReduceError.
+        results: returns the first results of an ended job. Raises MapReduceError.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        text: str,
+        ask: Callable[[], JobStatus],
+        results: Callable[[JobStatus], Iterable[tuple[Any, Any]]],
+    ) -> None:
+        self._name = name
+        self._text = text
+        self._ask = ask
+        self._results = results
+
+    def show(self) -> None:
+        """Show the job and, while it runs, keep the display up to date.
+
+        Raises:
+            NotImplementedError: this is no notebook; IPython then displays the job in another way.
+        """
+        display = display_of_kernel()
+        if display is None:
+            raise NotImplementedError
+        html, running = self.html()
+        card = display(self._bundle(html), raw=True, display_id=True)
+        if running:
+            name = "map-reduce-notebook"
+            threading.Thread(target=self._update, args=(card,), name=name, daemon=True).start()
+
+    def _update(self, card: Any) -> None:
+        pause, running = threading.Event(), True  # the event is never set
+        while running:
+            pause.wait(UPDATE_S)
+            html, running = self.html()
+            card.update(self._bundle(html), raw=True)
+
+    def _bundle(self, html: str) -> dict[str, str]:
+        return {"text/html": html, "text/plain": self._text}
+
+    def html(self) -> tuple[str, bool]:
+        """Return the HTML, and whether it will change."""
+        name = f"<b>{escape(self._name)}</b>"
+        try:
+            status = self._ask()
+        except MapReduceError as error:  # the job was released, or no node answers
+            return f"<div>{name}: {escape(str(error))}</div>", False
+        progress = JobProgress.of(status.progress)
+        if progress.phase not in ENDED:
+            return bar_html(self._name, progress), True
+        took = f"{progress.phase} after {progress.elapsed_s:,.1f} s, {progress.records:,} records"
+        told = f"<div>{name}: {took}</div>"
+        if status.failure is not None:
+            told += f"<pre>{escape(str(error_of(status.failure)))}</pre>"
+            if status.failure.output:
+                told += "<div>Last output of this task:</div>"
+                told += f"<pre>{escape(status.failure.output)}</pre>"
+        elif progress.phase == "done":
+            told += self._table(status)
+        return told, False
+
+    def _table(self, status: JobStatus) -> str:
+        try:
+            pairs = [*islice(self._results(status), ROWS_MAX + 1)]
+        except MapReduceError:  # the job was released just now
+            return ""
+        rows = "".join(
+            f"<tr><td>{_cell(key)}</td><td>{_cell(value)}</td></tr>"
+            for key, value in pairs[:ROWS_MAX]
+        )
+        more = "<div>… and more</div>" if len(pairs) > ROWS_MAX else ""
+        head = "<tr><th>key</th><th>result</th></tr>"
+        return f"<table>{head}{rows}</table>{more}" if pairs else ""
+
+
+def _cell(value: Any) -> str:
+    text = value if type(value) is str else shown(value, CELL_CHARACTERS_MAX)
+    return escape(shortened(text, CELL_CHARACTERS_MAX))

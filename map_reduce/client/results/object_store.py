@@ -1,0 +1,209 @@
+"""Publishes files of results in a store such as S3."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.results.publishing import (
+    NOTE,
+    already_saving_error,
+    is_file_error,
+    not_empty_error,
+    parse_manifest,
+)
+from map_reduce.errors import InputError, MapReduceError, OutputError
+from map_reduce.messages import Storage
+from map_reduce.util.lazy import Late, Log
+from map_reduce.util.redaction import redact_address
+
+if TYPE_CHECKING:
+    import tempfile
+    from concurrent import futures
+
+    from map_reduce.readers.storage import hdfs, remote
+else:  # most results are saved in a folder
+    shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
+    remote = Late("map_reduce.readers.storage.remote")
+    hdfs = Late("map_reduce.readers.storage.hdfs")
+
+log = Log(__name__)
+
+
+AT_ONCE = 8
+
+
+PIECE_BYTES = 8 << 20
+
+
+PIECES_MAX = 9_000
+"""Of one upload; S3 allows a few more, and Google Cloud Storage has no such limit."""
+
+
+STILL_S = 5.0
+"""If files were getting their names, and nothing changes for this long, the program that saved them
+has ended: giving a name takes one request."""
+
+
+class InStore:
+    """A place in a store. Uploaded files can be seen there only after they are published."""
+
+    def __init__(self, address: str, options: str) -> None:
+        self._address = address
+        self._shown = redact_address(address)
+        self._said = partial(remote.explained, storage=Storage(options=options), address=address)
+        try:
+            store = remote.store_of(address, Storage(options=options))
+        except InputError as error:
+            raise OutputError(str(error)) from None
+        self._store = store
+        self._files = store.files
+        self._path = store.path.rstrip("/")
+        self._written: dict[str, Path] = {}
+        self._uploads: dict[str, futures.Future[Any]] = {}
+        self._committed: set[str] = set()
+        self._stopped = threading.Event()
+        self._is_publishing = self._is_published = False
+        self._held = contextlib.ExitStack()
+
+    def __str__(self) -> str:
+        return self._shown
+
+    def check(self) -> None:
+        """See :class:`Destination`."""
+        with self._errors():
+            found = self._sizes()
+            if NOTE in found:
+                time.sleep(STILL_S)  # there is no way to ask the program that saves there
+                if self._sizes() != found:
+                    raise already_saving_error(self)
+                left = parse_manifest(self._files.cat_file(self._key(NOTE)))
+                self._delete([*(left & found.keys()), NOTE])
+                found = self._sizes()
+            if found:
+                raise not_empty_error(self, min(found))
+
+    def __enter__(self) -> InStore:
+        self.check()
+        folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
+        self._folder = Path(self._held.enter_context(folder))
+        threads = futures.ThreadPoolExecutor(AT_ONCE, "map-reduce-save")
+        self._threads = self._held.enter_context(threads)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        with self._held:
+            if self._is_published:
+                return
+            self._stopped.set()
+            self._threads.shutdown(cancel_futures=True)
+            try:
+                for name, upload in self._uploads.items():
+                    made = not upload.cancelled() and upload.exception() is None
+                    if made and name not in self._committed:
+                        upload.result().discard()
+                if self._is_publishing:
+                    self._delete(self._sizes().keys() & {*self._written, NOTE})
+            except Exception as failed:  # noqa: BLE001  the next save there tries again
+                log.warning(
+                    "the incomplete results in %s could not be deleted: %s",
+                    self,
+                    self._said(failed),
+                )
+
+    def new(self, name: str) -> Path:
+        """See :class:`Destination`."""
+        path = self._folder / str(len(self._written))
+        path.touch()
+        self._written[name] = path
+        return path
+
+    def complete(self, name: str) -> None:
+        """Begin to upload the file."""
+        self._uploads[name] = self._threads.submit(self._uploaded, name)
+
+    def publish(self) -> list[str]:
+        """See :class:`Destination`."""
+        with self._errors():
+            for upload in self._uploads.values():
+                upload.result()
+            if self._sizes():  # since the first check
+                raise already_saving_error(self)
+            self._is_publishing = True
+            self._files.pipe_file(self._key(NOTE), json.dumps([*self._uploads]).encode())
+            for _ in self._threads.map(self._commit, self._uploads):
+                pass
+            self._is_published = True
+            self._delete([NOTE, *filter(hdfs.is_unfinished, self._names())])
+        return [f"{self._address}/{name}" for name in self._uploads]
+
+    def _key(self, name: str) -> str:
+        return f"{self._path}/{name}"
+
+    def _uploaded(self, name: str) -> Any:
+        """Upload an entire file and return it, to be committed or discarded."""
+        path = self._written[name]
+        size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
+        file = self._files.open(self._key(name), "wb", block_size=size, autocommit=False)
+        self._files.transaction.files.remove(file)  # this class commits it
+        try:
+            with open(path, "rb") as source:
+                while data := source.read(size):
+                    self._go_on()
+                    file.write(data)
+            file.close()
+        except BaseException:  # also after Ctrl-C, no incomplete file may appear
+            file.discard()
+            file.closed = True  # otherwise it would be written when it is garbage-collected
+            raise
+        path.unlink()
+        return file
+
+    def _commit(self, name: str) -> None:
+        self._go_on()
+        self._uploads[name].result().commit()
+        self._committed.add(name)
+
+    def _go_on(self) -> None:
+        if self._stopped.is_set():
+            raise OutputError(f"saving in {self} was interrupted")
+
+    def _sizes(self) -> dict[str, int]:
+        """Return the sizes of the files that are there, by name."""
+        return {name: size for name, size in self._names().items() if not hdfs.is_unfinished(name)}
+
+    def _names(self) -> dict[str, int]:
+        """The same, with what killed programs have left."""
+        try:
+            found = self._store.ask("ls", self._path or "/", detail=True).wait()
+        except FileNotFoundError as error:
+            if error.__cause__ is None:
+                return {}
+            raise  # the bucket does not exist
+        if any(info["name"].rstrip("/") == self._path and info["type"] == "file" for info in found):
+            raise is_file_error(self)
+        names = {info["name"].removeprefix(f"{self._path}/"): info["size"] for info in found}
+        return {name: size for name, size in names.items() if name}  # "" is the folder itself
+
+    def _delete(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._files.rm_file(self._key(name))
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        """Raise OutputError without the error of fsspec, which can contain credentials."""
+        try:
+            yield
+        except (MapReduceError, MemoryError):
+            raise
+        except Exception as error:  # noqa: BLE001  each store has its own errors
+            said = self._said(error)
+        else:
+            return
+        raise OutputError(f"cannot save results in {self}: {said}")

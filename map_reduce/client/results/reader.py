@@ -1,0 +1,86 @@
+"""Reads the results of a finished job, in the forms that its handle offers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.results.fetch import ResultPairs, files_of, form_of, pieces_of
+from map_reduce.errors import ConfigError, JobError
+from map_reduce.messages import JobStatus, OutputPart
+from map_reduce.pickling.results import Broadcast, BroadcastDict, are_plain, dict_from, dict_in
+from map_reduce.session.cluster import Access
+from map_reduce.shipping.items import unpickle_next
+
+PREVIEW_BYTES_MAX = 1 << 20
+"""The most that is fetched to display a few results."""
+
+
+class ResultReader:
+    """Reads the results of one job. Each method takes the job's final status."""
+
+    def __init__(self, access: Access, job_id: str, monitor: JobMonitor) -> None:
+        self._access = access
+        self._job_id = job_id
+        self._monitor = monitor
+
+    def parts(self, status: JobStatus) -> Iterator[OutputPart]:
+        """Yield all parts. The status lists only the first ones; the others are requested."""
+        parts, count = status.parts, 0
+        while True:
+            yield from parts
+            count += len(parts)
+            if count >= status.parts_total:
+                return
+            parts = self._monitor.status(first_part=count).parts
+
+    def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
+        """Yield, for each part, an iterator over its batches of (key, value) pairs."""
+        for part in self.parts(status):
+            yield pieces_of(part, self._access, self._job_id)
+
+    def preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
+        """Return the first results, or none if much would have to be fetched for them."""
+        part = next((part for part in status.parts if part.records), None)
+        if part is None or form_of(status):
+            return ()
+        if part.ref and part.ref.size_bytes > PREVIEW_BYTES_MAX:
+            return ()
+        return next(pieces_of(part, self._access, self._job_id), [])
+
+    def read_dict(self, status: JobStatus) -> dict[Any, Any]:
+        """Return all results. Raises UserCodeError if they do not unpickle in this process."""
+        with contextlib.closing(files_of(self.parts(status), self._access)) as files:
+            return dict_in(files, self._job_id, unpickle_next)
+
+    def read_broadcast(self, status: JobStatus) -> Broadcast | BroadcastDict:
+        """Return all results as a mapping that is cheap to send to workers."""
+        with contextlib.closing(files_of(self.parts(status), self._access)) as files:
+            parts = [(file.read(), records) for file, records in files]
+        if all(are_plain(data) for data, _ in parts):
+            return Broadcast(parts, self._job_id)
+        return BroadcastDict(dict_from(parts, self._job_id, unpickle_next))
+
+    def check_has_pairs(self, status: JobStatus) -> None:
+        """Raise JobError if the tasks have written files instead of pairs."""
+        if saved_as := form_of(status):
+            raise JobError(
+                f"the tasks of job {self._job_id} have written its results as {saved_as} files, "
+                "because of save_as: fetch them with save(folder), or start it without save_as"
+            )
+
+    def check_files_match(self, status: JobStatus, format: str, *, by_key: bool) -> None:
+        """Raise ConfigError if the files that the tasks have written are not those asked for."""
+        saved_as = form_of(status)
+        if by_key:
+            raise ConfigError(
+                f"job {self._job_id} has save_as, so its tasks have already written its files, and "
+                "these are not one for each key. To use by=, start the job without save_as"
+            )
+        if format not in ("", saved_as):
+            raise ConfigError(
+                f"the tasks of job {self._job_id} have written its results as {saved_as}, because "
+                f"of save_as; they cannot be saved as {format}. Start it without save_as"
+            )

@@ -1,0 +1,142 @@
+"""Shows the lines that tasks print, log and warn, as they arrive.
+
+Lines have labels for people, and are unchanged in pipes and files. A task can run more than
+once, and then writes the same lines again. So a line is left out if an earlier attempt has
+written the same one at the same position. In a labelled line, numbers can differ, such as times
+and process ids. Lines from a cluster are fetched on request (``client/history/logs.py``).
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+import re
+import sys
+import threading
+from array import array
+from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from itertools import groupby
+from typing import Any, TextIO
+
+from map_reduce.client.progress_bar import display_of_kernel
+from map_reduce.messages import (
+    WrittenLine,
+)
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+
+
+EXACT_PLACES_MAX = 1 << 22
+"""The same for unlabelled lines, and for all tasks together."""
+
+
+def write_bytes(stream: TextIO, data: bytes) -> None:
+    """Write the output of tasks, whose text is UTF-8, in the stream's own encoding."""
+    if not isinstance(stream, io.TextIOWrapper):
+        stream.write(data.decode("utf-8", "replace"))
+        stream.flush()
+        return
+    if codecs.lookup(stream.encoding).name != "utf-8":
+        with suppress(UnicodeError):  # binary output, or text that the encoding lacks
+            stream.write(data.decode())
+            data = b""
+    stream.flush()
+    rest = memoryview(data)
+    while rest:  # an unbuffered stream can take only a part
+        rest = rest[stream.buffer.write(rest) or 0 :]
+    stream.buffer.flush()
+
+
+TASKS_MAX = 10_000
+
+
+PLACES_MAX = 10_000
+"""Lines of a task that are compared with those of its later attempts."""
+
+
+_DIGITS = re.compile(r"\d+")
+
+
+class Unrepeated:
+    """Leaves out lines that another attempt at the same task has already written.
+
+    Args:
+        exact: whether lines that differ only in numbers count as different.
+    """
+
+    def __init__(self, exact: bool = False) -> None:
+        self._exact = exact
+        self._places_max = EXACT_PLACES_MAX if exact else PLACES_MAX
+        self._written: OrderedDict[tuple[Any, ...], array[int]] = OrderedDict()
+        self._places = 0
+
+    def of(self, job_id: str, lines: Sequence[WrittenLine]) -> list[WrittenLine]:
+        return [line for line in lines if self._is_new(job_id, line)]
+
+    def _is_new(self, job_id: str, line: WrittenLine) -> bool:
+        if line.place >= self._places_max:
+            return True
+        written = self._written.setdefault((job_id, line.phase, line.task, line.first), array("q"))
+        text = hash((line.raw or line.text) if self._exact else _DIGITS.sub("0", line.text))
+        if line.place < len(written):
+            return written[line.place] != text
+        self._places += line.place + 1 - len(written)
+        written.extend([0] * (line.place - len(written)))  # for lines that were cut
+        written.append(text)
+        while len(self._written) > TASKS_MAX or self._places > EXACT_PLACES_MAX:
+            self._places -= len(self._written.popitem(last=False)[1])
+        return True
+
+
+def task_of(line: WrittenLine) -> str:
+    """Return a label for the task that has written the line."""
+    if line.phase in ("load", "cut"):
+        return {"load": "import"}.get(line.phase, line.phase)
+    phase = "task" if line.phase == "whole" else line.phase
+    part = f" from {line.first}" if line.first else ""
+    return f"{phase} {line.task}{part}"
+
+
+class LivePrints:
+    """Shows the lines of an embedded node's tasks.
+
+    Args:
+        to: the stream for labelled lines. None: the stream that the task wrote to, with labels only
+            on a terminal and in a notebook.
+    """
+
+    def __init__(self, to: TextIO | None) -> None:
+        self._to = to
+        self._lock = threading.Lock()
+        self._labelled = Unrepeated()
+        self._unchanged = Unrepeated(exact=True)
+        self._broken: list[TextIO] = []
+
+    def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
+        """Show some lines of one attempt, in order."""
+        with self._lock:
+            for is_output, some in groupby(lines, lambda line: line.is_output):
+                stream = self._to or (sys.stdout if is_output else sys.stderr)
+                if stream is None or stream in self._broken:
+                    continue
+                try:
+                    self._write(stream, job_id, [*some])
+                except (OSError, ValueError) as error:  # closed, or without a reader
+                    self._broken.append(stream)
+                    log.info("the output of tasks is no longer shown: %s", error)
+
+    def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
+        is_terminal = hasattr(stream, "isatty") and stream.isatty()
+        if self._to is None and not is_terminal and display_of_kernel() is None:
+            new = self._unchanged.of(job_id, lines)
+            write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
+            return
+        new = self._labelled.of(job_id, lines)
+        # A progress bar is removed for the output, and redrawn below it.
+        bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
+        with nullcontext() if bars is None else bars.external_write_mode(file=stream):
+            stream.write("".join(f"[{task_of(line)}] {line.text}\n" for line in new))
+            stream.flush()
