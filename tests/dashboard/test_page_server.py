@@ -279,6 +279,22 @@ def test_open_pages_see_the_end_before_the_server_goes() -> None:
     assert not closing.is_alive()
 
 
+def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> None:
+    jobs = FakeJobs()
+    answers = SharedAnswers(jobs)
+    early = answers.get("jobs")
+    closing = threading.Thread(target=answers.last_words, args=[30.0])
+    closing.start()
+    while not (final := answers.get("jobs")).is_final:
+        closing.join(0.001)
+    answers.was_sent("jobs", early)
+    closing.join(0.05)
+    assert closing.is_alive()
+    answers.was_sent("jobs", final)
+    closing.join(30.0)
+    assert not closing.is_alive()
+
+
 def test_without_a_page_nothing_is_waited_for() -> None:
     closing = threading.Thread(target=PageServer(FakeJobs()).close, args=[1e6])
     closing.start()

@@ -65,6 +65,8 @@ class Told(NamedTuple):
 
     packed: bytes
     tag: str
+    is_final: bool = False
+    """Whether the source was asked after the server began to close."""
 
 
 class _Question:
@@ -73,8 +75,8 @@ class _Question:
         self.told: Told | None = None
         self.values: Any = None  # the last ones without a problem
         self.until_s = 0.0
-        self.sent_s = -OPEN_S
-        self.sent = threading.Event()
+        self.requested_s = -OPEN_S
+        self.final_sent = threading.Event()
 
 
 class SharedAnswers:
@@ -96,6 +98,7 @@ class SharedAnswers:
         self._worked_s = worked_s
         self._lock = threading.Lock()
         self._questions: OrderedDict[str, _Question] = OrderedDict()
+        self._is_closing = False
 
     def get(self, question: str) -> Told:
         """``{"values": …, "problem": ""}``. If there is a problem, the values are the last ones.
@@ -105,14 +108,15 @@ class SharedAnswers:
         """
         with self._lock:
             about = self._questions.setdefault(question, _Question())
+            about.requested_s = self._now_s()
             self._questions.move_to_end(question)
             if len(self._questions) > QUESTIONS_MAX:
                 self._questions.popitem(last=False)
-        if about.told is not None and self._now_s() < about.until_s:
+        if about.told is not None and not self._is_stale(about):
             return about.told
         if about.asking.acquire(timeout=0 if about.told is not None else WAIT_S_MAX):
             try:
-                if about.told is None or self._now_s() >= about.until_s:
+                if self._is_stale(about):
                     self._ask(question, about)
             finally:
                 about.asking.release()
@@ -120,29 +124,33 @@ class SharedAnswers:
             None, "the cluster has not answered yet; this page asks again", False
         )
 
-    def was_sent(self, question: str) -> None:
-        """Note that a page has received the answer."""
+    def was_sent(self, question: str, told: Told) -> None:
+        """Note that a page has received this response."""
         with self._lock:
             about = self._questions.get(question)
-        if about is not None:
-            about.sent_s = self._now_s()
-            about.sent.set()
+        if about is not None and told.is_final:
+            about.final_sent.set()
 
     def last_words(self, patience_s: float) -> None:
-        """Let open pages see the end: wait until each recent question has been answered once
-        more."""
+        """Let open pages see the end: wait until each has received a response made after now."""
         until_s = self._now_s() + patience_s
         with self._lock:
+            self._is_closing = True
             open_ones = [
-                about for about in self._questions.values() if self._now_s() - about.sent_s < OPEN_S
+                about
+                for about in self._questions.values()
+                if self._now_s() - about.requested_s < OPEN_S
             ]
         for about in open_ones:
-            about.until_s = 0.0
-            about.sent.clear()
-        for about in open_ones:
-            about.sent.wait(max(0.0, until_s - self._now_s()))
+            about.final_sent.wait(max(0.0, until_s - self._now_s()))
+
+    def _is_stale(self, about: _Question) -> bool:
+        if about.told is None or self._now_s() >= about.until_s:
+            return True
+        return self._is_closing and not about.told.is_final
 
     def _ask(self, question: str, about: _Question) -> None:
+        is_final = self._is_closing
         before_s, problem, gone = self._worked_s(), "", False
         try:
             about.values = self._shown.answer(question)
@@ -155,7 +163,7 @@ class SharedAnswers:
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        about.told = _told(about.values, problem, gone)
+        about.told = _told(about.values, problem, gone)._replace(is_final=is_final)
         rest_s = (self._worked_s() - before_s) / SHARE_MAX
         about.until_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
 

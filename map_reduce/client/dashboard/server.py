@@ -218,7 +218,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.NOT_MODIFIED, "", b"", headers)
         else:
             self._send(HTTPStatus.OK, "application/json", told.packed, headers)
-        self._answers.was_sent(question)
+        self._answers.was_sent(question, told)
 
     def _connection(self) -> str:
         """Return the value of the header. The connection closes if a request has a body: if nothing
