@@ -43,21 +43,21 @@ def await_acceptance(access: Access, birth: Birth, owner: Member | None) -> bool
     Raises:
         ClusterError: after 60 seconds neither is certain.
     """
-    give_up_s = time.monotonic() + ACCEPT_S_MAX
-    source = JobSource(access, birth.name, owner)
+    deadline_s = time.monotonic() + ACCEPT_S_MAX
+    poller = JobSource(access, birth.name, owner)
     with access.hearing(birth.name) as hearing:
-        return _await(access, birth, source, hearing, give_up_s)
+        return _poll_until_accepted(access, birth, poller, hearing, deadline_s)
 
 
-def _await(
-    access: Access, birth: Birth, source: JobSource, hearing: Hearing, give_up_s: float
+def _poll_until_accepted(
+    access: Access, birth: Birth, poller: JobSource, waiter: Hearing, deadline_s: float
 ) -> bool:
     wait_s = POLL_S
     while True:
-        hold_s = hearing.listen(POLL_S_MAX)
-        if _has_master(source, hold_s):
+        hold_s = waiter.listen(POLL_S_MAX)
+        if _has_master(poller, hold_s):
             return True
-        if hearing.was_held:
+        if waiter.was_held:
             wait_s = POLL_S_MAX
         if wait_s >= POLL_S_MAX:
             if _is_written(access, birth.record()):
@@ -65,36 +65,38 @@ def _await(
             gone = gone_members(access, birth)
             if not may_become_quorum(gone, (birth.members,)):
                 log.warning(
-                    "job %s: before it began, it lost the nodes %s", birth.name, _listed(gone)
+                    "job %s: before it began, it lost the nodes %s",
+                    birth.name,
+                    _format_addresses(gone),
                 )
                 return False
-            if time.monotonic() >= give_up_s:
+            if time.monotonic() >= deadline_s:
                 raise ClusterError(
                     f"job {birth.name} did not begin within {ACCEPT_S_MAX:g} s: no node could "
-                    f"write its record, which is stored on {_listed(birth.members)}; check these "
+                    f"write its record, which is stored on {_format_addresses(birth.members)}; check these "
                     "nodes with `map-reduce ring`, then submit the job again"
                 )
-        hearing.pause(wait_s, POLL_S_MAX)
+        waiter.pause(wait_s, POLL_S_MAX)
         wait_s = min(2 * wait_s, POLL_S_MAX)
 
 
 def gone_members(access: Access, birth: Birth) -> tuple[Replica, ...]:
     """Return the first members that have lost their memory, or are silent and have left the
     ring."""
-    sights = access.records.sights(birth.members)
-    silent = [member for member in birth.members if member not in sights]
-    listed = {member.address for member in access.members()} if silent else set()
+    replies = access.records.sights(birth.members)
+    silent = [member for member in birth.members if member not in replies]
+    in_ring = {member.address for member in access.members()} if silent else set()
     return tuple(
         member
         for member in birth.members
-        if (member not in sights and member.address not in listed)
-        or sights.get(member, member) not in (member, None)
+        if (member not in replies and member.address not in in_ring)
+        or replies.get(member, member) not in (member, None)
     )
 
 
-def _has_master(source: JobSource, hold_s: float) -> bool:
+def _has_master(poller: JobSource, hold_s: float) -> bool:
     try:
-        return source.status(hold_s=hold_s, begun=False).epoch > 0
+        return poller.status(hold_s=hold_s, begun=False).epoch > 0
     except ClusterError as error:  # those that should know it are not there now, or not yet told
         log.info("not accepted yet: %s", error)
         return False
@@ -109,5 +111,5 @@ def _is_written(access: Access, record: Record) -> bool:
     return state.deleted or state.version > 0
 
 
-def _listed(members: tuple[Replica, ...]) -> str:
+def _format_addresses(members: tuple[Replica, ...]) -> str:
     return ", ".join(str(member.address) for member in members)

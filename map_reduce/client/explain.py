@@ -23,6 +23,14 @@ from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
 WATCHED_S_MIN = 0.5
 """Less than ten samples of the workers: no share is shown, because it would be a guess."""
 
+HOT_PARTITION = 4.0
+
+SHUFFLE_MUCH = 1.0
+
+SLOW_TASK = 3.0
+
+PROFILE_LINES_MAX = 15
+
 
 class JobReport(msgspec.Struct, frozen=True):
     """The cost of a job.
@@ -91,10 +99,10 @@ class JobReport(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         """Return the line that is shown at the end of a job."""
         share = self.user_code_share
-        seen = "too short to measure the share of your functions"
+        share_text = "too short to measure the share of your functions"
         if share is not None:
-            seen = f"{share:.0%} of their time in your functions"
-        bytes_ = ", ".join(
+            share_text = f"{share:.0%} of their time in your functions"
+        sizes = ", ".join(
             f"{what} {size_text(size)}"
             for what, size in (
                 ("read", self.read_bytes),
@@ -107,7 +115,7 @@ class JobReport(msgspec.Struct, frozen=True):
         masters = f"; {self.masters} masters, attempts are the last one's"
         return (
             f"{self.name}: {self.phase} in {time_text(self.time_s)}, {self.speed_up:.2f} × one "
-            f"core ({time_text(self.cpu_s)} of processor time in its tasks, {seen}); {bytes_}; "
+            f"core ({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); {sizes}; "
             f"{self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
             f"{masters if self.masters > 1 else ''}"
         )
@@ -118,18 +126,6 @@ def user_code_share(figures: Figures) -> float | None:
     if figures.watched_s < WATCHED_S_MIN:
         return None
     return figures.in_user_code_s / figures.watched_s
-
-
-HOT_PARTITION = 4.0
-
-
-SHUFFLE_MUCH = 1.0
-
-
-SLOW_TASK = 3.0
-
-
-PROFILE_LINES_MAX = 15
 
 
 @dataclass(frozen=True)
@@ -178,17 +174,19 @@ def function_times(stacks: Sequence[tuple[str, float]]) -> tuple[FunctionTime, .
         own[names[-1]] = own.get(names[-1], 0.0) + seconds
         for name in set(names):  # a recursive function counts once
             total[name] = total.get(name, 0.0) + seconds
-    found = [FunctionTime(name, own.get(name, 0.0), total[name]) for name in total]
-    return tuple(sorted(found, key=lambda of: (-of.own_s, -of.total_s, of.name)))
+    functions = [FunctionTime(name, own.get(name, 0.0), total[name]) for name in total]
+    return tuple(
+        sorted(functions, key=lambda function: (-function.own_s, -function.total_s, function.name))
+    )
 
 
 def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
     if not functions:
         return
     yield "  in your functions: own time, total time"
-    for of in functions[:PROFILE_LINES_MAX]:
-        name = "".join(letter if letter.isprintable() else "?" for letter in of.name)
-        yield f"    {time_text(of.own_s):>8} {time_text(of.total_s):>8}  {name}"
+    for function in functions[:PROFILE_LINES_MAX]:
+        name = "".join(letter if letter.isprintable() else "?" for letter in function.name)
+        yield f"    {time_text(function.own_s):>8} {time_text(function.total_s):>8}  {name}"
 
 
 @dataclass(frozen=True)
@@ -237,34 +235,36 @@ class Explanation:
 
     def __str__(self) -> str:
         estimated = self.kind == "estimated"
-        one = self.splits.count <= 1
-        most, about = ("at most ", "about ") if estimated else ("", "")
+        is_single_task = self.splits.count <= 1
+        at_most, roughly = ("at most ", "about ") if estimated else ("", "")
         maps = self.splits.count if estimated else self.map_tasks.count
         rows = [
-            ("input", size_text(self.input_bytes), _even(self.splits, "split")),
-            ("map", _count(maps, "task"), _even(self.map_tasks, "", time_text)),
+            ("input", size_text(self.input_bytes), _format_spread(self.splits, "split")),
+            ("map", _format_count(maps, "task"), _format_spread(self.map_tasks, "", time_text)),
         ]
         if estimated:
-            rows[-1] = ("map", _count(maps, "task"), "")
-        if one:
+            rows[-1] = ("map", _format_count(maps, "task"), "")
+        if is_single_task:
             rows.append(("shuffle", "none", "one task maps and reduces"))
         else:
-            shuffled = f"{most}{size_text(self.shuffled_bytes)}"
-            rows.append(("shuffle", shuffled, _even(self.partitions, "partition")))
-        if estimated and not one:
-            rows.append(("reduce", f"{most}{_count(self.reduce_tasks_max, 'task')}", ""))
-        elif not one:
-            tasks = _count(self.reduce_tasks.count, "task")
-            rows.append(("reduce", tasks, _even(self.reduce_tasks, "")))
-            rows.append(("", "", _even(self.reduce_times, "", time_text)))
+            shuffled = f"{at_most}{size_text(self.shuffled_bytes)}"
+            rows.append(("shuffle", shuffled, _format_spread(self.partitions, "partition")))
+        if estimated and not is_single_task:
+            rows.append(("reduce", f"{at_most}{_format_count(self.reduce_tasks_max, 'task')}", ""))
+        elif not is_single_task:
+            tasks = _format_count(self.reduce_tasks.count, "task")
+            rows.append(("reduce", tasks, _format_spread(self.reduce_tasks, "")))
+            rows.append(("", "", _format_spread(self.reduce_times, "", time_text)))
         share = self.user_code_share
-        told = "" if share is None else f"{share:.0%} of the workers' time in your functions"
-        rows.append(("time", f"{about}{time_text(self.cpu_s)} of processor time", told))
+        share_text = "" if share is None else f"{share:.0%} of the workers' time in your functions"
+        rows.append(("time", f"{roughly}{time_text(self.cpu_s)} of processor time", share_text))
         if estimated and self.slots:
-            alone = f"about {time_text(self.cpu_s / self.slots)} on {_count(self.slots, 'slot')}"
-            rows.append(("", alone, "if nothing else runs"))
+            duration = (
+                f"about {time_text(self.cpu_s / self.slots)} on {_format_count(self.slots, 'slot')}"
+            )
+            rows.append(("", duration, "if nothing else runs"))
         lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
-        lines += [f"  {name:<8} {what:<30} {how}".rstrip() for name, what, how in rows]
+        lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
         lines += _profile_lines(self.functions)
         lines += [f"  ! {line}" for line in self.advice]
         return "\n".join(lines)
@@ -282,7 +282,7 @@ def measured(
     Args:
         combines: whether the job has a combiner; None if unknown.
     """
-    explanation = _explained(
+    explanation = _build_explanation(
         "measured" if phase == "done" else "so far",
         "",
         figures,
@@ -299,7 +299,7 @@ def estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Expla
     """Estimate a job over all of the input from the figures of a job over a sample."""
     splits = spread(sample.split_bytes)
     total = int(splits.total)
-    return _explained(
+    return _build_explanation(
         "estimated",
         sample.text,
         figures,
@@ -311,7 +311,7 @@ def estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Expla
     )
 
 
-def _explained(
+def _build_explanation(
     kind: str,
     sample: str,
     figures: Figures,
@@ -348,44 +348,52 @@ def _explained(
     return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
 
 
-def _advice(of: Explanation, combines: bool | None) -> list[str]:
+def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     advice = []
-    if of.partitions.skew > HOT_PARTITION and of.partitions.largest > 1 << 20:
-        share = of.partitions.largest / of.partitions.total
+    if explanation.partitions.skew > HOT_PARTITION and explanation.partitions.largest > 1 << 20:
+        share = explanation.partitions.largest / explanation.partitions.total
         advice.append(
             f"one partition has {share:.0%} of what is shuffled: one key has far more values than "
             "the others, and one reduce task gets all of them"
             + ("" if combines else "; a combiner, if the job allows one, makes it small")
         )
-    if combines is False and of.input_bytes and of.shuffled_bytes > SHUFFLE_MUCH * of.input_bytes:
+    if (
+        combines is False
+        and explanation.input_bytes
+        and explanation.shuffled_bytes > SHUFFLE_MUCH * explanation.input_bytes
+    ):
         advice.append(
             "the job shuffles more data than it reads: pass combine= if reducing partial results "
             "gives the same result as reducing all values at once"
         )
-    if of.kind != "estimated" and of.map_tasks.count > 2 and of.map_tasks.skew > SLOW_TASK:
+    if (
+        explanation.kind != "estimated"
+        and explanation.map_tasks.count > 2
+        and explanation.map_tasks.skew > SLOW_TASK
+    ):
         advice.append(
-            f"one map task took {time_text(of.map_tasks.largest)}, the middle one "
-            f"{time_text(of.map_tasks.median)}"
+            f"one map task took {time_text(explanation.map_tasks.largest)}, the middle one "
+            f"{time_text(explanation.map_tasks.median)}"
         )
-    if of.splits.count < of.slots and of.input_bytes > 1 << 20:
+    if explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
-            f"there are {of.slots} slots and {_count(of.splits.count, 'split')}: a compressed "
+            f"there are {explanation.slots} slots and {_format_count(explanation.splits.count, 'split')}: a compressed "
             "file is one split, several files are several"
         )
     return advice
 
 
-def _count(count: int, what: str) -> str:
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+def _format_count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _even(sizes: Sizes, what: str, text: Callable[[float], str] = size_text) -> str:
-    """Describe how even some sizes are; ``what`` names them if the text before does not."""
+def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = size_text) -> str:
+    """Describe how even some sizes are; ``noun`` names them if the text before does not."""
     if not sizes.count:
         return ""
     if sizes.count == 1:
-        return f"{f'one {what} of ' if what else ''}{text(sizes.total)}"
+        return f"{f'one {noun} of ' if noun else ''}{text(sizes.total)}"
     return (
-        f"{_count(sizes.count, what) + ' of ' if what else ''}{text(sizes.median)} (median), "
+        f"{_format_count(sizes.count, noun) + ' of ' if noun else ''}{text(sizes.median)} (median), "
         f"{text(sizes.largest)} (largest, {sizes.skew:.1f} × mean)"
     )

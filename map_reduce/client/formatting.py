@@ -10,6 +10,8 @@ from map_reduce.messages.identifiers import Member
 
 SHORT = 8
 
+ID_SHOWN = 12
+
 
 def short(job_id: str) -> str:
     """Return the beginning of an id, long enough for people to distinguish jobs."""
@@ -19,7 +21,7 @@ def short(job_id: str) -> str:
 def printable(text: str) -> str:
     """Replace characters that could move a terminal's cursor, because others choose the names of
     jobs."""
-    return "".join(letter if letter.isprintable() else "?" for letter in text)
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def column_of(members: Iterable[Member]) -> int:
@@ -27,18 +29,18 @@ def column_of(members: Iterable[Member]) -> int:
     return max([20, *(len(str(member)) for member in members)]) + 2
 
 
-def missed(waiting_for: Iterable[object], here: Collection[str]) -> str:
+def missed(waiting_for: Iterable[object], answering: Collection[str]) -> str:
     """Return the nodes that a job waits for, as text.
 
     Each is named by the last address that is known. It can have moved since: if it was followed
-    there by another node, which is one of ``here``, or by another missing one, the text says so.
+    there by another node, which is one of ``answering``, or by another missing one, the text says so.
     """
     names = []
     for address, count in Counter(map(str, waiting_for)).items():
         if count > 1:
             names.append(f"{count} nodes that were at {address}")
         else:
-            names.append(f"the node that was at {address}" if address in here else address)
+            names.append(f"the node that was at {address}" if address in answering else address)
     return " and ".join(names)
 
 
@@ -61,9 +63,6 @@ def time_text(time_s: float) -> str:
     if time_s < 0.9995:
         return f"{time_s * 1000:.3g} ms"
     return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"
-
-
-ID_SHOWN = 12
 
 
 def clock_text(at_s: float) -> str:

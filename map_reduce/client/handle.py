@@ -183,7 +183,7 @@ class JobHandle(InRing):
     def report(self) -> JobReport:
         """What the job has cost so far. Raises as :attr:`state`."""
         status = self._monitor.status(tally=True)
-        time_s = self._monitor.timer.until_end_s(status.progress)
+        time_s = self._monitor.timer.duration_s(status.progress)
         return explain.JobReport.of(status, replicas=self._access.cluster.replicas, time_s=time_s)
 
     def explain(self) -> Explanation:
@@ -208,7 +208,7 @@ class JobHandle(InRing):
             ClusterError: no node answers.
         """
         self._access.check_usable()
-        return logs.JobLog(self._access, self.id).new()
+        return logs.JobLog(self._access, self.id).fetch_new()
 
     def replay(self, number: int = 1, *, pdb: bool = False) -> Any:
         """Call map or reduce again in this process, with the record or key that failed.
@@ -493,7 +493,7 @@ class JobHandle(InRing):
         self._has_shown_report = True
         bar = Bar(self.name, self._show_progress)
         progress = self._monitor.status(tally=True).progress
-        if bar.is_due(self._monitor.timer.until_end_s(progress)):
-            bar.say(f"map-reduce: {self.report}")
+        if bar.is_due(self._monitor.timer.duration_s(progress)):
+            bar.print_line(f"map-reduce: {self.report}")
         elif log.shows("INFO"):
             log.info("job %s: %s", self.id, self.report)

@@ -52,23 +52,23 @@ class StartedJob(NamedJob, Protocol):
 
 
 def give_up(
-    access: Access, interrupt: BaseException, running: Sequence[NamedJob], otherwise: str = ""
+    access: Access, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
 ) -> None:
     """Handle an interrupt once, and tell the user on standard error.
 
     Args:
         running: jobs on a cluster; the user could believe that they have ended.
-        otherwise: message if there is nothing to say about jobs.
+        fallback: message if there is nothing to say about jobs.
     """
     if getattr(interrupt, TOLD, False):
         return
     setattr(interrupt, TOLD, True)
     if access.is_embedded:
-        undisturbed(partial(_cancel_all, access, otherwise))
+        undisturbed(partial(_cancel_all, access, fallback))
     elif running:
-        say(_still_running(access, running))
-    elif otherwise:
-        say(otherwise)
+        say(_format_still_running(access, running))
+    elif fallback:
+        say(fallback)
 
 
 def undisturbed(action: Callable[[], None]) -> None:
@@ -78,7 +78,7 @@ def undisturbed(action: Callable[[], None]) -> None:
     thread.join()
 
 
-def _cancel_all(access: Access, otherwise: str) -> None:
+def _cancel_all(access: Access, fallback: str) -> None:
     """Cancel all jobs of the node in this process, so that the next job has all its workers."""
     cancelled = []
     try:
@@ -87,27 +87,27 @@ def _cancel_all(access: Access, otherwise: str) -> None:
                 JobSource(access, job.id, None).tell(CancelJob(job.id))
                 cancelled.append(job)
     except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
-        otherwise = f"interrupted; the node in this process has ended with its jobs ({error})"
+        fallback = f"interrupted; the node in this process has ended with its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
-        say(f"interrupted; {_named(cancelled)} {verb} cancelled")
-    elif otherwise:
-        say(otherwise)
+        say(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")
+    elif fallback:
+        say(fallback)
 
 
-def _still_running(access: Access, running: Sequence[NamedJob]) -> str:
+def _format_still_running(access: Access, running: Sequence[NamedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
-    one = short(running[0].id)
-    again = access.flags
+    job_id = short(running[0].id)
+    flags = access.flags
     return (
-        f"interrupted; {_named(running)} {'is' if len(running) == 1 else 'are'} still running:\n"
-        f"    to see progress: map-reduce status{again}\n"
-        f'    to get results:  map-reduce fetch {one}{again}, or server.attach("{one}").result()\n'
-        f"    to cancel it:    map-reduce cancel {one}{again}"
+        f"interrupted; {_format_jobs(running)} {'is' if len(running) == 1 else 'are'} still running:\n"
+        f"    to see progress: map-reduce status{flags}\n"
+        f'    to get results:  map-reduce fetch {job_id}{flags}, or server.attach("{job_id}").result()\n'
+        f"    to cancel it:    map-reduce cancel {job_id}{flags}"
     )
 
 
-def _named(jobs: Sequence[NamedJob]) -> str:
+def _format_jobs(jobs: Sequence[NamedJob]) -> str:
     names = [f"{short(job.id)} ({printable(job.name)})" for job in jobs[:NAMED_MAX]]
     names += [f"{len(jobs) - NAMED_MAX} more"] if len(jobs) > NAMED_MAX else []
     return f"job{'s' if len(jobs) > 1 else ''} {', '.join(names)}"
@@ -120,12 +120,12 @@ def say(text: str) -> None:
 
 def unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
     """Return the jobs that still run, as far as the cluster tells."""
-    found = []
+    running = []
     for job in list(jobs):
         with contextlib.suppress(MapReduceError):
             if job.is_running and job.state not in ENDED:
-                found.append(job)
-    return found
+                running.append(job)
+    return running
 
 
 def tell_of_lost(jobs: Iterable[StartedJob]) -> None:

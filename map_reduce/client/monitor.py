@@ -87,7 +87,7 @@ class JobMonitor:
             raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
         status = self._poller.status(first_part, tally, hold_s=hold_s)
         ended = status.progress.phase in ENDED
-        self.timer.saw(ended, self._poller.asked_s, time.monotonic())
+        self.timer.record_reply(ended, self._poller.asked_s, time.monotonic())
         if ended and not first_part:
             self._final_status = status
             self._unpin_inputs()
@@ -174,7 +174,7 @@ class JobMonitor:
             f"map-reduce release {short(self._job_id)}{self._access.flags}"
         )
         if bar.is_shown:
-            bar.say(f"map-reduce: {text}")
+            bar.print_line(f"map-reduce: {text}")
         else:
             log.warning("%s", text)
 

@@ -33,7 +33,7 @@ class JobCard:
 
     Args:
         text: shown if there is no HTML.
-        ask: returns the job's status. Raises MapReduceError.
+        get_status: returns the job's status. Raises MapReduceError.
         results: returns the first results of an ended job. Raises MapReduceError.
     """
 
@@ -41,12 +41,12 @@ class JobCard:
         self,
         name: str,
         text: str,
-        ask: Callable[[], JobStatus],
+        get_status: Callable[[], JobStatus],
         results: Callable[[JobStatus], Iterable[tuple[Any, Any]]],
     ) -> None:
         self._name = name
         self._text = text
-        self._ask = ask
+        self._get_status = get_status
         self._results = results
 
     def show(self) -> None:
@@ -65,9 +65,9 @@ class JobCard:
             threading.Thread(target=self._update, args=(card,), name=name, daemon=True).start()
 
     def _update(self, card: Any) -> None:
-        pause, running = threading.Event(), True  # the event is never set
+        never_set, running = threading.Event(), True  # the event is never set
         while running:
-            pause.wait(UPDATE_S)
+            never_set.wait(UPDATE_S)
             html, running = self.html()
             card.update(self._bundle(html), raw=True)
 
@@ -78,22 +78,24 @@ class JobCard:
         """Return the HTML, and whether it will change."""
         name = f"<b>{escape(self._name)}</b>"
         try:
-            status = self._ask()
+            status = self._get_status()
         except MapReduceError as error:  # the job was released, or no node answers
             return f"<div>{name}: {escape(str(error))}</div>", False
         progress = JobProgress.of(status.progress)
         if progress.phase not in ENDED:
             return bar_html(self._name, progress), True
-        took = f"{progress.phase} after {progress.elapsed_s:,.1f} s, {progress.records:,} records"
-        told = f"<div>{name}: {took}</div>"
+        summary = (
+            f"{progress.phase} after {progress.elapsed_s:,.1f} s, {progress.records:,} records"
+        )
+        html = f"<div>{name}: {summary}</div>"
         if status.failure is not None:
-            told += f"<pre>{escape(str(error_of(status.failure)))}</pre>"
+            html += f"<pre>{escape(str(error_of(status.failure)))}</pre>"
             if status.failure.output:
-                told += "<div>Last output of this task:</div>"
-                told += f"<pre>{escape(status.failure.output)}</pre>"
+                html += "<div>Last output of this task:</div>"
+                html += f"<pre>{escape(status.failure.output)}</pre>"
         elif progress.phase == "done":
-            told += self._table(status)
-        return told, False
+            html += self._table(status)
+        return html, False
 
     def _table(self, status: JobStatus) -> str:
         try:
@@ -101,7 +103,7 @@ class JobCard:
         except MapReduceError:  # the job was released just now
             return ""
         rows = "".join(
-            f"<tr><td>{_cell(key)}</td><td>{_cell(value)}</td></tr>"
+            f"<tr><td>{_format_cell(key)}</td><td>{_format_cell(value)}</td></tr>"
             for key, value in pairs[:ROWS_MAX]
         )
         more = "<div>… and more</div>" if len(pairs) > ROWS_MAX else ""
@@ -109,6 +111,6 @@ class JobCard:
         return f"<table>{head}{rows}</table>{more}" if pairs else ""
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     text = value if type(value) is str else shown(value, CELL_CHARACTERS_MAX)
     return escape(shortened(text, CELL_CHARACTERS_MAX))

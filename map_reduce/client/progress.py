@@ -65,7 +65,7 @@ class TimeSeen:
         self._ended_s: float | None = None
         self._gap_s = 0.0  # from then until the request that found it ended
 
-    def saw(self, ended: bool, asked_s: float, now_s: float) -> None:
+    def record_reply(self, ended: bool, asked_s: float, now_s: float) -> None:
         """Note an answer. The node can hold its answer until the job ends, so the end counts from
         when the answer came, not from the request."""
         if not ended:
@@ -74,14 +74,14 @@ class TimeSeen:
             self._ended_s = now_s
             self._gap_s = asked_s - (asked_s if self._running_s is None else self._running_s)
 
-    def until_end_s(self, progress: Progress) -> float:
+    def duration_s(self, progress: Progress) -> float:
         """Return the exact time if the client saw the end, or else the last master's time."""
         if self._began_s is None or self._running_s is None:
             return progress.elapsed_s
         if self._ended_s is None:
             return self._running_s - self._began_s
-        seen_s = self._ended_s - self._began_s
-        return seen_s if self._gap_s <= GAP_S_MAX else progress.elapsed_s
+        observed_s = self._ended_s - self._began_s
+        return observed_s if self._gap_s <= GAP_S_MAX else progress.elapsed_s
 
 
 def _fraction(progress: Progress) -> float:

@@ -55,11 +55,11 @@ class Bar:
                 bar_format="{desc}: |{bar}| {percentage:3.0f}%{postfix}",
             )
         bar = self._bar
-        bar.set_postfix_str(_known(progress), refresh=False)
+        bar.set_postfix_str(_format_details(progress), refresh=False)
         bar.n = max(bar.n, round(progress.fraction * 100))
         bar.refresh()
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a line that stays when the bar is removed."""
         if self._display is None:
             print(text, file=sys.stderr)
@@ -90,18 +90,18 @@ class NotebookBar:
     def __init__(self, name: str, display: Callable[..., Any]) -> None:
         self._name = name
         self._display = display
-        self._shown: Any = None
+        self._output: Any = None
 
     def show(self, progress: JobProgress) -> None:
         bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
-        if self._shown is None:
-            self._shown = self._display(bundle, raw=True, display_id=True)
+        if self._output is None:
+            self._output = self._display(bundle, raw=True, display_id=True)
         else:
-            self._shown.update(bundle, raw=True)
+            self._output.update(bundle, raw=True)
 
     def close(self) -> None:
-        if self._shown is not None:
-            self._shown.update({"text/html": "", "text/plain": ""}, raw=True)
+        if self._output is not None:
+            self._output.update({"text/html": "", "text/plain": ""}, raw=True)
 
 
 def escape(text: str) -> str:
@@ -116,12 +116,12 @@ def bar_html(name: str, progress: JobProgress) -> str:
     return (
         f"<div><b>{escape(name)}</b> "
         f'<progress max="1" value="{progress.fraction:.3f}"></progress> '
-        f"{progress.fraction:.0%}, {_known(progress)}</div>"
+        f"{progress.fraction:.0%}, {_format_details(progress)}</div>"
     )
 
 
-def _known(progress: JobProgress) -> str:
-    known = [progress.phase, f"{progress.records:,} records", f"{progress.elapsed_s:.0f} s"]
+def _format_details(progress: JobProgress) -> str:
+    details = [progress.phase, f"{progress.records:,} records", f"{progress.elapsed_s:.0f} s"]
     if progress.remaining_s is not None:
-        known.append(f"about {progress.remaining_s:.0f} s left")
-    return ", ".join(known)
+        details.append(f"about {progress.remaining_s:.0f} s left")
+    return ", ".join(details)

@@ -201,8 +201,8 @@ class _Submission:
         position = identifier_of(nonce.hex())
         nearest = sorted(nodes, key=lambda node: distance(position, node.identifier))
         members = self._access.records.choose_odd_members(nearest)
-        first = min(nearest, key=lambda node: self._access.peers.is_silent(node.address))
-        return Birth(self._access.blocks.digest_of(self.pickled), nonce, members, first)
+        starter = min(nearest, key=lambda node: self._access.peers.is_silent(node.address))
+        return Birth(self._access.blocks.digest_of(self.pickled), nonce, members, starter)
 
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
         """Return the splits of a sample, small enough for one message: large ones become blocks."""

@@ -30,7 +30,14 @@ log = Log(__name__)
 
 
 EXACT_PLACES_MAX = 1 << 22
-"""The same for unlabelled lines, and for all tasks together."""
+"""The limit of compared lines for unlabelled output, and for all tasks together."""
+
+TASKS_MAX = 10_000
+
+PLACES_MAX = 10_000
+"""Lines of a task that are compared with those of its later attempts."""
+
+_DIGITS = re.compile(r"\d+")
 
 
 def write_bytes(stream: TextIO, data: bytes) -> None:
@@ -50,16 +57,6 @@ def write_bytes(stream: TextIO, data: bytes) -> None:
     stream.buffer.flush()
 
 
-TASKS_MAX = 10_000
-
-
-PLACES_MAX = 10_000
-"""Lines of a task that are compared with those of its later attempts."""
-
-
-_DIGITS = re.compile(r"\d+")
-
-
 class Unrepeated:
     """Leaves out lines that another attempt at the same task has already written.
 
@@ -69,25 +66,26 @@ class Unrepeated:
 
     def __init__(self, exact: bool = False) -> None:
         self._exact = exact
-        self._places_max = EXACT_PLACES_MAX if exact else PLACES_MAX
-        self._written: OrderedDict[tuple[Any, ...], array[int]] = OrderedDict()
-        self._places = 0
+        self._positions_max = EXACT_PLACES_MAX if exact else PLACES_MAX
+        self._hashes: OrderedDict[tuple[Any, ...], array[int]] = OrderedDict()
+        self._positions = 0
 
     def of(self, job_id: str, lines: Sequence[WrittenLine]) -> list[WrittenLine]:
+        """Return the lines that are not repetitions."""
         return [line for line in lines if self._is_new(job_id, line)]
 
     def _is_new(self, job_id: str, line: WrittenLine) -> bool:
-        if line.place >= self._places_max:
+        if line.place >= self._positions_max:
             return True
-        written = self._written.setdefault((job_id, line.phase, line.task, line.first), array("q"))
-        text = hash((line.raw or line.text) if self._exact else _DIGITS.sub("0", line.text))
-        if line.place < len(written):
-            return written[line.place] != text
-        self._places += line.place + 1 - len(written)
-        written.extend([0] * (line.place - len(written)))  # for lines that were cut
-        written.append(text)
-        while len(self._written) > TASKS_MAX or self._places > EXACT_PLACES_MAX:
-            self._places -= len(self._written.popitem(last=False)[1])
+        hashes = self._hashes.setdefault((job_id, line.phase, line.task, line.first), array("q"))
+        line_hash = hash((line.raw or line.text) if self._exact else _DIGITS.sub("0", line.text))
+        if line.place < len(hashes):
+            return hashes[line.place] != line_hash
+        self._positions += line.place + 1 - len(hashes)
+        hashes.extend([0] * (line.place - len(hashes)))  # for lines that were cut
+        hashes.append(line_hash)
+        while len(self._hashes) > TASKS_MAX or self._positions > EXACT_PLACES_MAX:
+            self._positions -= len(self._hashes.popitem(last=False)[1])
         return True
 
 
@@ -118,12 +116,12 @@ class LivePrints:
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
         """Show some lines of one attempt, in order."""
         with self._lock:
-            for is_output, some in groupby(lines, lambda line: line.is_output):
+            for is_output, group in groupby(lines, lambda line: line.is_output):
                 stream = self._to or (sys.stdout if is_output else sys.stderr)
                 if stream is None or stream in self._broken:
                     continue
                 try:
-                    self._write(stream, job_id, [*some])
+                    self._write(stream, job_id, [*group])
                 except (OSError, ValueError) as error:  # closed, or without a reader
                     self._broken.append(stream)
                     log.info("the output of tasks is no longer shown: %s", error)

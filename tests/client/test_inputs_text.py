@@ -246,13 +246,13 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = line_boundaries.line_starts
+    real = file_splits.line_starts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(line_boundaries, "line_starts", shrunk)
+    monkeypatch.setattr(file_splits, "line_starts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         file_plan(read_input(path), 2)
 

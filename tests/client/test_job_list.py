@@ -8,7 +8,7 @@ import pytest
 from map_reduce import Options
 from map_reduce.client.cluster.jobs import JobInfo, best_of
 from map_reduce.client.formatting import missed
-from map_reduce.client.history import records, sources
+from map_reduce.client.history import records
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError
 from map_reduce.messages import JobLine, JobStatus, Progress
@@ -44,7 +44,7 @@ def test_no_time_is_told_of_a_job_that_has_no_master_to_know_it(monkeypatch):
     status = JobStatus("job", "words", Progress("watched"), (), 0, None, None)
     source = SimpleNamespace(status=lambda tally: status)
     monkeypatch.setattr(records, "find_any_job", lambda access, beginning: "job")
-    monkeypatch.setattr(sources, "remembered", lambda memory, job_id: None)
+    monkeypatch.setattr(records, "remembered", lambda memory, job_id: None)
     monkeypatch.setattr(records, "JobSource", lambda *where: source)
     access = SimpleNamespace(cluster=SimpleNamespace(replicas=5))
     record = records.record_of(access, "job")

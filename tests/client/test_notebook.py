@@ -105,7 +105,7 @@ def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
         assert bar.is_shown
         bar.show(half)
         assert 'value="0.500"' in notebook.outputs[0]["text/html"]
-    bar.say("it is done")
+    bar.print_line("it is done")
     assert [output["text/plain"] for output in notebook.outputs] == ["", "it is done"]
 
 

@@ -51,17 +51,17 @@ TOLD = Progress(phase="done", elapsed_s=7.0)
 
 def test_a_client_that_waited_until_the_end_measures_the_time_itself():
     time = TimeSeen(100.0)
-    time.saw(False, 100.5, 100.5)
-    time.saw(True, 100.6, 190.0)  # held until then
-    assert time.until_end_s(TOLD) == 90.0
+    time.record_reply(False, 100.5, 100.5)
+    time.record_reply(True, 100.6, 190.0)  # held until then
+    assert time.duration_s(TOLD) == 90.0
 
 
 def test_a_client_that_was_away_shows_the_time_that_the_master_reports():
     time = TimeSeen(100.0)
-    time.saw(False, 100.5, 100.5)
-    time.saw(True, 101.0 + GAP_S_MAX, 190.0)
-    assert time.until_end_s(TOLD) == 7.0
-    assert TimeSeen(None).until_end_s(TOLD) == 7.0
+    time.record_reply(False, 100.5, 100.5)
+    time.record_reply(True, 101.0 + GAP_S_MAX, 190.0)
+    assert time.duration_s(TOLD) == 7.0
+    assert TimeSeen(None).duration_s(TOLD) == 7.0
 
 
 def test_no_bar_where_the_output_is_no_terminal(capsys):

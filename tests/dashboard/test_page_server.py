@@ -110,16 +110,16 @@ def test_a_key_is_no_session_and_a_session_no_key(page: PageServer) -> None:
 
 
 def test_links_and_sessions_do_not_pile_up() -> None:
-    doors = Doors()
-    keys = [doors.new_key() for _ in range(KEPT_MAX + 1)]
-    assert doors.enter(keys[0]) is None
-    first, second = doors.enter(keys[1]), doors.enter(keys[2])
+    sessions = Doors()
+    keys = [sessions.new_key() for _ in range(KEPT_MAX + 1)]
+    assert sessions.redeem(keys[0]) is None
+    first, second = sessions.redeem(keys[1]), sessions.redeem(keys[2])
     assert first is not None
     assert second is not None
     for _ in range(KEPT_MAX):
-        doors.enter(doors.new_key())
-        assert doors.knows(second)  # a session in use stays
-    assert not doors.knows(first)
+        sessions.redeem(sessions.new_key())
+        assert sessions.is_valid(second)  # a session in use stays
+    assert not sessions.is_valid(first)
 
 
 def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
@@ -283,14 +283,14 @@ def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> No
     jobs = FakeJobs()
     answers = SharedAnswers(jobs)
     early = answers.get("jobs")
-    closing = threading.Thread(target=answers.last_words, args=[30.0])
+    closing = threading.Thread(target=answers.drain, args=[30.0])
     closing.start()
     while not (final := answers.get("jobs")).is_final:
         closing.join(0.001)
-    answers.was_sent("jobs", early)
+    answers.mark_sent("jobs", early)
     closing.join(0.05)
     assert closing.is_alive()
-    answers.was_sent("jobs", final)
+    answers.mark_sent("jobs", final)
     closing.join(30.0)
     assert not closing.is_alive()
 

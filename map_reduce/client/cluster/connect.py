@@ -24,17 +24,17 @@ def open_cluster(
         NoNodeError: there is no cluster.
         ConfigError: the certificates in the folder ``certs`` cannot be used.
     """
-    found = find_cluster(address)
-    if found is None:
+    discovered = find_cluster(address)
+    if discovered is None:
         raise NoNodeError("no cluster is known here; start one with: map-reduce cluster")
     try:
-        return connect_found(found, address, certs, silent_s_max=silent_s_max)
+        return connect_found(discovered, address, certs, silent_s_max=silent_s_max)
     except NoNodeError as error:
-        if found.binding:
+        if discovered.binding:
             raise
         raise NoNodeError(
-            f"{found.source} names a cluster of which no node answers at "
-            f"{' or '.join(map(str, found.addresses))}. Start its nodes, or a new cluster on this "
+            f"{discovered.source} names a cluster of which no node answers at "
+            f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or a new cluster on this "
             "machine: map-reduce cluster"
         ) from error
 

@@ -25,7 +25,7 @@ JOBS_SHOWN_MAX = 10
 
 
 STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
-"""2 is for mistakes on the command line."""
+"""The exit status for each category of problem. 2 is for mistakes on the command line."""
 
 
 WAIT = (
@@ -35,7 +35,12 @@ WAIT = (
 
 
 class Finding(NamedTuple):
-    """A problem; ``node`` is its address, or "" if it concerns the whole cluster."""
+    """A problem of a cluster. The names of the fields appear in JSON.
+
+    Attributes:
+        word: the category of the problem, a key of :data:`STATUSES`.
+        node: the address of the node, or "" if the problem concerns the whole cluster.
+    """
 
     word: str
     node: str
@@ -60,10 +65,10 @@ class Finding(NamedTuple):
 
 
 def told(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield lines for people: the problems, and once for each word what to do."""
+    """Yield lines for people: the problems, and advice once for each category."""
     for _, same in groupby(findings, lambda finding: finding.word):
-        *_, last = found = [*same]
-        yield from map(str, found)
+        *_, last = group = [*same]
+        yield from map(str, group)
         if last.advice:
             yield f"  to do: {last.advice}"
 
@@ -72,31 +77,33 @@ def findings_of(
     report: RingReport, nodes: int | None = None, *, complete: bool = False
 ) -> list[Finding]:
     """Return the problems of a ring. ``complete``: also report copies that are just being made."""
-    found = []
-    records, here = report.records, len(report.census.ring())
+    findings = []
+    records, ring_size = report.records, len(report.census.ring())
     if waiting := waiting_jobs(report.nodes, records):
-        named = [*map(short, waiting[:JOBS_SHOWN_MAX])]
+        job_ids = [*map(short, waiting[:JOBS_SHOWN_MAX])]
         if (left_out := len(waiting) - JOBS_SHOWN_MAX) > 0:
-            named.append(f"and {left_out} more")
-        text = f"jobs wait because most nodes with their records are missing: {', '.join(named)}"
-        found.append(Finding("records", "", text))
+            job_ids.append(f"and {left_out} more")
+        text = f"jobs wait because most nodes with their records are missing: {', '.join(job_ids)}"
+        findings.append(Finding("records", "", text))
     for member, node in report.nodes.items():
         for word, text in ((problem.word, problem.text) for problem in node.problems):
             if word != "nodes":
-                found.append(Finding(word, str(member), text))
+                findings.append(Finding(word, str(member), text))
             elif nodes is None:  # all nodes report it
-                found.append(Finding(word, "", text))
-    if not report.whole and all(finding.word != "ring" for finding in found):
+                findings.append(Finding(word, "", text))
+    if not report.whole and all(finding.word != "ring" for finding in findings):
         wrong = [*report.flaws, *report.wrong]  # the silent nodes first
         more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
-        found.append(Finding("ring", "", f"{wrong[0]}{more}"))
-    if nodes is not None and here < nodes:
-        found.append(Finding("nodes", "", f"{here} of {nodes} nodes are in the ring"))
+        findings.append(Finding("ring", "", f"{wrong[0]}{more}"))
+    if nodes is not None and ring_size < nodes:
+        findings.append(Finding("nodes", "", f"{ring_size} of {nodes} nodes are in the ring"))
     if complete and report.health.short:
-        found.append(Finding("copies", "", f"{report.health.short} blocks have too few copies"))
-    if complete and (few := set(records.short) - set(records.blocked)):  # these get no new ones
-        found.append(Finding("records", "", f"{len(few)} have too few members"))
-    known = [finding for finding in dict.fromkeys(found) if finding.word in STATUSES]
+        findings.append(Finding("copies", "", f"{report.health.short} blocks have too few copies"))
+    if complete and (
+        incomplete := set(records.short) - set(records.blocked)
+    ):  # these get no new ones
+        findings.append(Finding("records", "", f"{len(incomplete)} have too few members"))
+    known = [finding for finding in dict.fromkeys(findings) if finding.word in STATUSES]
     return sorted(known, key=lambda finding: STATUSES[finding.word])
 
 

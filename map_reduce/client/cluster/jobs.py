@@ -22,6 +22,10 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Access
 
+CANDIDATES_MAX = 10
+
+ID_LENGTH = 64
+
 
 @dataclass(frozen=True)
 class JobInfo:
@@ -59,12 +63,12 @@ def jobs_of(access: Access) -> list[JobInfo]:
     nodes, silent = ask_nodes(access)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
-    here = {str(member) for member in nodes}
-    return best_of(lines_of(nodes), access.cluster.replicas, here)
+    answering = {str(member) for member in nodes}
+    return best_of(lines_of(nodes), access.cluster.replicas, answering)
 
 
 def lines_of(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
-    """Yield what each node tells of its jobs and of those that it watches, with its address."""
+    """Yield each node's address with each job that it is the master of, or watches."""
     for member, node in nodes.items():
         for line in (*node.jobs, *node.watched):
             yield str(member.address), line
@@ -83,9 +87,9 @@ def latest_of(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]
 
 
 def best_of(
-    lines: Iterable[tuple[str, JobLine]], replicas: int = 1, here: Collection[str] = ()
+    lines: Iterable[tuple[str, JobLine]], replicas: int = 1, answering: Collection[str] = ()
 ) -> list[JobInfo]:
-    """Return one entry for each job. ``here``: the addresses of the nodes that answer."""
+    """Return one entry for each job. ``answering``: the addresses of the nodes that answer."""
     return [
         JobInfo(
             line.job_id,
@@ -96,7 +100,7 @@ def best_of(
             tuple(map(str, line.waiting_for)),
             _report(line, replicas),
             line.progress.elapsed_s,
-            waits_for=missed(line.waiting_for, here),
+            waits_for=missed(line.waiting_for, answering),
         )
         for line, master in latest_of(lines)
     ]
@@ -108,57 +112,55 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
     return JobReport.of(line, replicas=replicas)
 
 
-CANDIDATES_MAX = 10
-
-
-ID_LENGTH = 64
-
-
-def find_job(access: Access, beginning: str) -> str:
-    """Return the id of the only job whose id starts with ``beginning``. A whole id stays as it is.
+def find_job(access: Access, prefix: str) -> str:
+    """Return the id of the only job whose id starts with ``prefix``. A whole id stays as it is.
 
     Raises:
         JobLostError: no id starts so.
-        ConfigError: several ids start so; the message names them. Or ``beginning`` is empty.
+        ConfigError: several ids start so; the message names them. Or ``prefix`` is empty.
         ClusterError: no node answers.
     """
-    return whole_id(beginning, lambda _: {job.id: job.name for job in jobs_of(access)}, _lost)
+    return whole_id(
+        prefix, lambda _: {job.id: job.name for job in jobs_of(access)}, _unknown_job_error
+    )
 
 
-def _lost(beginning: str) -> JobLostError:
+def _unknown_job_error(prefix: str) -> JobLostError:
     return JobLostError(
-        f"the cluster has no job whose id begins with {beginning!r}: it was released, its results "
+        f"the cluster has no job whose id begins with {prefix!r}: it was released, its results "
         "have expired, or it belongs to another cluster. `map-reduce jobs` lists the jobs, and "
         "`map-reduce show` also shows past ones"
     )
 
 
 def whole_id(
-    beginning: str,
-    names_of: Callable[[str], Mapping[str, str]],
+    prefix: str,
+    list_names: Callable[[str], Mapping[str, str]],
     unknown: Callable[[str], JobLostError],
 ) -> str:
-    """Return the only id that starts with ``beginning``, among the jobs in ``names_of``.
+    """Return the only id that starts with ``prefix``, among the jobs in ``list_names``.
 
     Raises as :func:`find_job`; ``unknown`` makes the exception if no id starts so.
     """
-    wanted = beginning.strip().lower()
+    wanted = prefix.strip().lower()
     if len(wanted) == ID_LENGTH:
         return wanted
     if not wanted:  # an empty shell variable must not select the only job
         raise ConfigError("name a job by its id, or by the beginning of its id")
-    jobs = {job_id: name for job_id, name in names_of(wanted).items() if job_id.startswith(wanted)}
+    jobs = {
+        job_id: name for job_id, name in list_names(wanted).items() if job_id.startswith(wanted)
+    }
     if len(jobs) == 1:
         return next(iter(jobs))
     if not jobs:
-        raise unknown(beginning)
-    apart = range(SHORT, ID_LENGTH + 1)
+        raise unknown(prefix)
+    lengths = range(SHORT, ID_LENGTH + 1)
     length = next(
-        length for length in apart if len({job_id[:length] for job_id in jobs}) == len(jobs)
+        length for length in lengths if len({job_id[:length] for job_id in jobs}) == len(jobs)
     )
-    named = [f"{job_id[:length]} ({printable(name)})" for job_id, name in jobs.items()]
+    candidates = [f"{job_id[:length]} ({printable(name)})" for job_id, name in jobs.items()]
     more = f" and {len(jobs) - CANDIDATES_MAX} more" if len(jobs) > CANDIDATES_MAX else ""
     raise ConfigError(
-        f"{beginning!r} is the beginning of {len(jobs)} jobs; write more of the id: "
-        f"{', '.join(named[:CANDIDATES_MAX])}{more}"
+        f"{prefix!r} is the beginning of {len(jobs)} jobs; write more of the id: "
+        f"{', '.join(candidates[:CANDIDATES_MAX])}{more}"
     )

@@ -47,8 +47,8 @@ class JobSource:
     def __init__(self, access: Access, job_id: str, master: Member | None) -> None:
         self._access = access
         self._job_id = job_id
-        self._best: Address | None = None if master is None else master.address
-        self._best_is_master = master is not None
+        self._preferred: Address | None = None if master is None else master.address
+        self._preferred_is_master = master is not None
         self.asked_s = 0.0
         """When the last request that got an answer was sent."""
 
@@ -73,8 +73,8 @@ class JobSource:
             ClusterError: some nodes do not answer now, or are still reading the job's record.
         """
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-        pause_s, until_s = LATER_S, time.monotonic() + BUSY_S_MAX
-        while time.monotonic() < until_s:
+        pause_s, deadline_s = LATER_S, time.monotonic() + BUSY_S_MAX
+        while time.monotonic() < deadline_s:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun)
             status = self._ask_round(message)
             if status is not None:
@@ -88,13 +88,13 @@ class JobSource:
 
     def _ask_round(self, message: GetJob) -> JobStatus | None:
         """Ask each node once. None if the nodes that know the job are still reading its record."""
-        found: JobStatus | None = None
+        newest: JobStatus | None = None
         problems: list[str] = []
         answered = busy = silent = False
-        named: list[Address] = []
-        for address in self._candidates(named):
+        named_masters: list[Address] = []
+        for address in self._candidates(named_masters):
             try:
-                reply = self._ask_one(address, message)
+                reply = self._ask_node(address, message)
             except ClusterError as error:
                 problems.append(str(error))
                 silent = silent or not isinstance(error, NotListening)
@@ -105,14 +105,14 @@ class JobSource:
                 continue
             is_master = reply.master is not None and reply.master.address == address
             if is_master or reply.progress.phase in ENDED:
-                self._best, self._best_is_master = address, is_master
+                self._preferred, self._preferred_is_master = address, is_master
                 return reply
-            if found is None or reply.epoch > found.epoch:
-                found = reply
+            if newest is None or reply.epoch > newest.epoch:
+                newest = reply
             if reply.master is not None:
-                named.append(reply.master.address)
-        if found is not None:
-            return found
+                named_masters.append(reply.master.address)
+        if newest is not None:
+            return newest
         if busy:
             return None
         if answered and not silent:
@@ -120,12 +120,12 @@ class JobSource:
                 f"no node knows job {self._job_id} any more: its results were released, or have "
                 "expired. Submit the job again"
             )
-        who = "the nodes that may know it do not answer" if answered else "no node answers"
-        kind = Unreachable if silent else NotListening
-        raise kind(f"job {self._job_id}: {who}; {'; '.join(problems)}")
+        problem = "the nodes that may know it do not answer" if answered else "no node answers"
+        error_type = Unreachable if silent else NotListening
+        raise error_type(f"job {self._job_id}: {problem}; {'; '.join(problems)}")
 
-    def _ask_one(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
-        may_hold = self._best_is_master and address == self._best
+    def _ask_node(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
+        may_hold = self._preferred_is_master and address == self._preferred
         if not may_hold:
             message = msgspec.structs.replace(message, hold_s=0.0)
         self.asked_s = time.monotonic()
@@ -133,7 +133,7 @@ class JobSource:
             return self._access.peers.request(address, message, JobStatus, Busy, NoJob)
         except ClusterError:
             if may_hold:
-                self._best_is_master = False  # from now on, first ask it for a sign of life
+                self._preferred_is_master = False  # from now on, first ask it for a sign of life
             raise
 
     def release(self) -> None:
@@ -143,8 +143,8 @@ class JobSource:
             ClusterError: no node answers.
         """
         message, peers = ReleaseJob(self._job_id), self._access.peers
-        if self._best is not None and self._best_is_master:
-            posted = peers.post(self._best, message, peers.timeout_s)
+        if self._preferred is not None and self._preferred_is_master:
+            posted = peers.post(self._preferred, message, peers.timeout_s)
             if posted is not None:
                 self._access.read_later(posted, partial(self.tell, message))
                 return
@@ -171,24 +171,26 @@ class JobSource:
             raise Unreachable(f"job {self._job_id}: no node answers; {'; '.join(problems)}")
         return False
 
-    def _candidates(self, named: list[Address]) -> Iterator[Address]:
-        """Yield each node to ask once: those that answers have ``named`` first."""
+    def _candidates(self, named_masters: list[Address]) -> Iterator[Address]:
+        """Yield each node to ask once: those that answers have ``named_masters`` first."""
         tried: set[Address] = set()
-        line = self._line()
-        while (address := named.pop() if named else next(line, None)) is not None:
+        preferred = self._nodes_by_preference()
+        while (
+            address := named_masters.pop() if named_masters else next(preferred, None)
+        ) is not None:
             if address not in tried:
                 tried.add(address)
                 yield address
 
-    def _line(self) -> Iterator[Address]:
+    def _nodes_by_preference(self) -> Iterator[Address]:
         """Yield the nodes that may know the job, best first. Look up the ring only if the first one
         does not help."""
-        if self._best is not None:
-            yield self._best
+        if self._preferred is not None:
+            yield self._preferred
         try:
-            line = self._access.locate(identifier_of(self._job_id))
+            successors = self._access.locate(identifier_of(self._job_id))
         except ClusterError:
-            line = self._access.members()  # another way into the ring
-            line = self._access.locate(identifier_of(self._job_id)) if line else ()
-        for member in replica_group(line, self._access.cluster.replicas):
+            successors = self._access.members()  # another way into the ring
+            successors = self._access.locate(identifier_of(self._job_id)) if successors else ()
+        for member in replica_group(successors, self._access.cluster.replicas):
             yield member.address

@@ -17,13 +17,13 @@ FLAWS_SHOWN_MAX = 20
 
 
 def report_fields(report: RingReport) -> dict[str, Any]:
-    """``{"whole", "broken", "flaws", "members": [{"address", "successors", …}], "silent", …}``."""
+    """Return the fields that ``map-reduce ring --json`` prints."""
     return {
         "cluster_id": report.cluster_id,
         "whole": report.whole,
         "broken": report.wrong,
         "flaws": report.flaws,
-        "members": [_member(report, place) for place in report.census.places],
+        "members": [_member_fields(report, place) for place in report.census.places],
         "silent": [
             {"address": str(silent.member), "why": silent.why} for silent in report.census.silent
         ],
@@ -38,7 +38,7 @@ def report_fields(report: RingReport) -> dict[str, Any]:
     }
 
 
-def _member(report: RingReport, place: Place) -> dict[str, Any]:
+def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
     node, arc = report.nodes.get(place.member), report.arc(place.member)
     return {
         "address": str(place.member),
@@ -73,41 +73,46 @@ def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
         f"{'held':>8}{'MB':>9}  {'pred':<5}successors"
     )
     for place in report.census.places:
-        lines.append(_line(report, place, numbers, width))
+        lines.append(_format_row(report, place, numbers, width))
     for silent in report.census.silent:
         lines.append(f"{numbers[silent.member]:>4} {silent.member!s:<{width}}{silent.why}")
-    lines += ["", *_copies(report), *_suspicions(report, numbers), *_verdict(report)]
+    lines += [
+        "",
+        *_format_copies(report),
+        *_format_suspicions(report, numbers),
+        *_format_invariants(report),
+    ]
     if report.whole and not findings:
         lines.append("the ring is ideal")
     return "\n".join([*lines, *told(findings)])
 
 
-def _line(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
-    entry = _member(report, place)
-    held = "?" if entry["blocks_held"] is None else str(entry["blocks_held"])
+def _format_row(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
+    entry = _member_fields(report, place)
+    blocks = "?" if entry["blocks_held"] is None else str(entry["blocks_held"])
     megabytes = "?" if entry["bytes_held"] is None else f"{entry['bytes_held'] / 1e6:.1f}"
-    before = "-" if place.predecessor is None else _number(place.predecessor, numbers)
-    after = "cut off" if place.cut_off else _list(place, numbers)
+    predecessor = "-" if place.predecessor is None else _label(place.predecessor, numbers)
+    successors = "cut off" if place.cut_off else _format_successors(place, numbers)
     if place.standing != "member":
-        after = f"is no member: {place.standing}"
+        successors = f"is no member: {place.standing}"
     return (
         f"{numbers[place.member]:>4} {entry['address']:<{width}}{entry['id'][:8]:<10}"
         f"{entry['arc_share']:>6.1%}{entry['keys_owned']:>8}{entry['keys_short_of_copies']:>7}"
-        f"{held:>8}{megabytes:>9}  {before:<5}{after}"
+        f"{blocks:>8}{megabytes:>9}  {predecessor:<5}{successors}"
     )
 
 
-def _number(member: Member, numbers: dict[Member, str]) -> str:
+def _label(member: Member, numbers: dict[Member, str]) -> str:
     return numbers.get(member, str(member))
 
 
-def _list(place: Place, numbers: dict[Member, str]) -> str:
+def _format_successors(place: Place, numbers: dict[Member, str]) -> str:
     """Return a list of successors as numbers, with ranges for three or more in a row."""
     if place.successors == (place.member,):
         return "alone"
     runs: list[list[str]] = []
     for member in place.successors:
-        text = _number(member, numbers)
+        text = _label(member, numbers)
         last = runs[-1][-1] if runs else ""
         if text.isdigit() and last.isdigit() and int(text) == int(last) + 1:
             runs[-1].append(text)
@@ -116,7 +121,7 @@ def _list(place: Place, numbers: dict[Member, str]) -> str:
     return " ".join(f"{run[0]}-{run[-1]}" if len(run) > 2 else " ".join(run) for run in runs)
 
 
-def _copies(report: RingReport) -> list[str]:
+def _format_copies(report: RingReport) -> list[str]:
     blocks = sum(arc.blocks for arc in report.health.arcs)
     copies = min(report.replicas, len(report.health.arcs))
     if report.health.short:
@@ -134,19 +139,19 @@ def _copies(report: RingReport) -> list[str]:
     return lines
 
 
-def _suspicions(report: RingReport, numbers: dict[Member, str]) -> list[str]:
+def _format_suspicions(report: RingReport, numbers: dict[Member, str]) -> list[str]:
     lines = []
     for place in report.census.places:
-        for what, members in (("suspects", place.suspects), ("takes for dead", place.dead)):
+        for verb, members in (("suspects", place.suspects), ("takes for dead", place.dead)):
             if members:
-                named = " ".join(_number(member, numbers) for member in members)
-                lines.append(f"detector: {numbers[place.member]} {what} {named}")
+                labels = " ".join(_label(member, numbers) for member in members)
+                lines.append(f"detector: {numbers[place.member]} {verb} {labels}")
     return lines
 
 
-def _verdict(report: RingReport) -> list[str]:
-    held = [rule for rule in ("R1", "R2", "R3", "R5") if not _breaks(report, rule)]
-    lines = [f"invariants: {' '.join(held).replace('R3', 'R3 R4')} hold"] if held else []
+def _format_invariants(report: RingReport) -> list[str]:
+    intact = [rule for rule in ("R1", "R2", "R3", "R5") if not _breaks(report, rule)]
+    lines = [f"invariants: {' '.join(intact).replace('R3', 'R3 R4')} hold"] if intact else []
     lines += [f"invariants: {text}" for text in report.wrong]
     lines += [f"not ideal: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
     if (more := len(report.flaws) - FLAWS_SHOWN_MAX) > 0:

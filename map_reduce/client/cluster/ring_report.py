@@ -80,8 +80,8 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
         NoNodeError: none of the first nodes answers.
     """
     with open_cluster(address, certs) as access:
-        found = find_cluster(address)
-        return report_of_ring(access, found.addresses if found is not None else ())
+        discovered = find_cluster(address)
+        return report_of_ring(access, discovered.addresses if discovered is not None else ())
 
 
 def report_of_ring(access: Access, start: Sequence[Address]) -> RingReport:
@@ -90,30 +90,30 @@ def report_of_ring(access: Access, start: Sequence[Address]) -> RingReport:
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
     peers = access.peers.of_cluster(access.cluster_id)
-    found = perform(census(start), peers.ask)
+    ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
-    for place in found.places:
+    for place in ring_census.places:
         try:
             nodes[place.member] = peers.request(place.member.address, GetNode(), NodeStatus)
         except ClusterError as error:
             problems.append(f"{place.member} stopped answering: {error}")
-    ring = found.ring()
+    ring = ring_census.ring()
     wrong = [*without_live_successor(ring), *disordered_lists(ring), *not_one_ring(ring)]
     if ring and not principals(ring):
         wrong.append("R5: every member is missing in some list of successors")
-    not_ideal = [f"{silent.member} does not answer: {silent.why}" for silent in found.silent]
+    not_ideal = [f"{silent.member} does not answer: {silent.why}" for silent in ring_census.silent]
     not_ideal += [
         f"{member} is cut off: it owns no keys and answers no requests for them"
-        for member in found.cut_off()
+        for member in ring_census.cut_off()
     ]
     not_ideal += [] if ring else ["no node is a member of the ring"]
     not_ideal += flaws(ring, access.cluster.successors) + problems
-    serving = [member for member in ring if member not in found.cut_off()]
+    serving = [member for member in ring if member not in ring_census.cut_off()]
     return RingReport(
         access.cluster_id,
         access.cluster.replicas,
-        found,
+        ring_census,
         nodes,
         perform(health(serving, replicas=access.cluster.replicas), peers.ask),
         perform(records_health(serving, access.cluster.replicas), peers.ask),

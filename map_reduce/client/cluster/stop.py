@@ -48,9 +48,9 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
         for member in access.members():
             # A silent node has already gone, or cannot be told.
             with contextlib.suppress(Unreachable):
-                about = access.peers.request(member.address, GetNode(), NodeStatus)
+                status = access.peers.request(member.address, GetNode(), NodeStatus)
                 tell_as_node(access, member, StopNode(), "stop")
-                nodes.append(about)
+                nodes.append(status)
         waiting = list(nodes)
         deadline_s = time.monotonic() + STOP_S_MAX
         while waiting := [node for node in waiting if _is_there(access, node)]:

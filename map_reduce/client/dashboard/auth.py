@@ -44,35 +44,35 @@ class Doors:
     """
 
     def __init__(self, host_names: Iterable[str] = ()) -> None:
-        self._named = frozenset(name.lower().strip("[]") for name in host_names)
+        self._proxy_hosts = frozenset(name.lower().strip("[]") for name in host_names)
         self._lock = threading.Lock()
         self._links: OrderedDict[bytes, None] = OrderedDict()
         self._sessions: OrderedDict[bytes, None] = OrderedDict()
 
     def new_key(self) -> str:
         """A new key for a link, which works once."""
-        return self._make(self._links)
+        return self._issue(self._links)
 
-    def enter(self, key: str) -> str | None:
+    def redeem(self, key: str) -> str | None:
         """Exchange a link's key for a session. Returns None if it is invalid or was used before."""
         with self._lock:
             if self._links.pop(_digest(key), key) is not None:
                 return None
-        return self._make(self._sessions)
+        return self._issue(self._sessions)
 
-    def knows(self, session: str) -> bool:
+    def is_valid(self, session: str) -> bool:
         with self._lock:
             is_known = _digest(session) in self._sessions
             if is_known:
                 self._sessions.move_to_end(_digest(session))
             return is_known
 
-    def _make(self, kept: OrderedDict[bytes, None]) -> str:
+    def _issue(self, keys: OrderedDict[bytes, None]) -> str:
         key = secrets.token_urlsafe(KEY_BYTES)
         with self._lock:
-            kept[_digest(key)] = None
-            if len(kept) > KEPT_MAX:
-                kept.popitem(last=False)
+            keys[_digest(key)] = None
+            if len(keys) > KEPT_MAX:
+                keys.popitem(last=False)
         return key
 
     def refusal(self, headers: Headers, *, opens_page: bool) -> str | None:
@@ -82,7 +82,7 @@ class Doors:
             opens_page: whether it only opens the page, which has no data: other sites can do so.
         """
         host = headers.get("Host") or ""
-        if host_name(host) not in LOOPBACK | self._named:
+        if host_name(host) not in LOOPBACK | self._proxy_hosts:
             return (
                 f"this page does not accept the host name {host_name(host)[:100]!r}. If a proxy "
                 "serves it under that name, start the dashboard with --host-name"
@@ -97,7 +97,7 @@ class Doors:
             return None
         return (
             None
-            if host_name(urlsplit(origin).netloc) in self._named
+            if host_name(urlsplit(origin).netloc) in self._proxy_hosts
             else "requests from other sites are not allowed"
         )
 

@@ -69,106 +69,106 @@ class Told(NamedTuple):
     """Whether the source was asked after the server began to close."""
 
 
-class _Question:
+class _CacheEntry:
     def __init__(self) -> None:
-        self.asking = threading.Lock()
-        self.told: Told | None = None
+        self.refresh_lock = threading.Lock()
+        self.response: Told | None = None
         self.values: Any = None  # the last ones without a problem
-        self.until_s = 0.0
+        self.expires_s = 0.0
         self.requested_s = -OPEN_S
         self.final_sent = threading.Event()
 
 
 class SharedAnswers:
-    """The answers for all pages. Safe to use from many threads.
+    """The latest response to each question. Safe to use from many threads.
 
     Args:
         now_s: monotonic seconds.
-        worked_s: the processor time of the asking thread, in seconds.
+        cpu_s: the processor time of the asking thread, in seconds.
     """
 
     def __init__(
         self,
-        shown: Shown,
+        source: Shown,
         now_s: Callable[[], float] = time.monotonic,
-        worked_s: Callable[[], float] = time.thread_time,
+        cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
-        self._shown = shown
+        self._source = source
         self._now_s = now_s
-        self._worked_s = worked_s
+        self._cpu_s = cpu_s
         self._lock = threading.Lock()
-        self._questions: OrderedDict[str, _Question] = OrderedDict()
+        self._entries: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._is_closing = False
 
     def get(self, question: str) -> Told:
-        """``{"values": …, "problem": ""}``. If there is a problem, the values are the last ones.
+        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values.
 
         Raises:
             KeyError: there is no such question.
         """
         with self._lock:
-            about = self._questions.setdefault(question, _Question())
-            about.requested_s = self._now_s()
-            self._questions.move_to_end(question)
-            if len(self._questions) > QUESTIONS_MAX:
-                self._questions.popitem(last=False)
-        if about.told is not None and not self._is_stale(about):
-            return about.told
-        if about.asking.acquire(timeout=0 if about.told is not None else WAIT_S_MAX):
+            entry = self._entries.setdefault(question, _CacheEntry())
+            entry.requested_s = self._now_s()
+            self._entries.move_to_end(question)
+            if len(self._entries) > QUESTIONS_MAX:
+                self._entries.popitem(last=False)
+        if entry.response is not None and not self._is_stale(entry):
+            return entry.response
+        if entry.refresh_lock.acquire(timeout=0 if entry.response is not None else WAIT_S_MAX):
             try:
-                if self._is_stale(about):
-                    self._ask(question, about)
+                if self._is_stale(entry):
+                    self._refresh(question, entry)
             finally:
-                about.asking.release()
-        return about.told or _told(
+                entry.refresh_lock.release()
+        return entry.response or _encode_response(
             None, "the cluster has not answered yet; this page asks again", False
         )
 
-    def was_sent(self, question: str, told: Told) -> None:
+    def mark_sent(self, question: str, response: Told) -> None:
         """Note that a page has received this response."""
         with self._lock:
-            about = self._questions.get(question)
-        if about is not None and told.is_final:
-            about.final_sent.set()
+            entry = self._entries.get(question)
+        if entry is not None and response.is_final:
+            entry.final_sent.set()
 
-    def last_words(self, patience_s: float) -> None:
+    def drain(self, timeout_s: float) -> None:
         """Let open pages see the end: wait until each has received a response made after now."""
-        until_s = self._now_s() + patience_s
+        deadline_s = self._now_s() + timeout_s
         with self._lock:
             self._is_closing = True
-            open_ones = [
-                about
-                for about in self._questions.values()
-                if self._now_s() - about.requested_s < OPEN_S
+            open_entries = [
+                entry
+                for entry in self._entries.values()
+                if self._now_s() - entry.requested_s < OPEN_S
             ]
-        for about in open_ones:
-            about.final_sent.wait(max(0.0, until_s - self._now_s()))
+        for entry in open_entries:
+            entry.final_sent.wait(max(0.0, deadline_s - self._now_s()))
 
-    def _is_stale(self, about: _Question) -> bool:
-        if about.told is None or self._now_s() >= about.until_s:
+    def _is_stale(self, entry: _CacheEntry) -> bool:
+        if entry.response is None or self._now_s() >= entry.expires_s:
             return True
-        return self._is_closing and not about.told.is_final
+        return self._is_closing and not entry.response.is_final
 
-    def _ask(self, question: str, about: _Question) -> None:
+    def _refresh(self, question: str, entry: _CacheEntry) -> None:
         is_final = self._is_closing
-        before_s, problem, gone = self._worked_s(), "", False
+        before_s, problem, gone = self._cpu_s(), "", False
         try:
-            about.values = self._shown.answer(question)
+            entry.values = self._source.answer(question)
         except KeyError:
             with self._lock:
-                self._questions.pop(question, None)
+                self._entries.pop(question, None)
             raise
         except MapReduceError as error:
             problem, gone = str(error), not isinstance(error, ClusterError)
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
-        about.told = _told(about.values, problem, gone)._replace(is_final=is_final)
-        rest_s = (self._worked_s() - before_s) / SHARE_MAX
-        about.until_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
+        entry.response = _encode_response(entry.values, problem, gone)._replace(is_final=is_final)
+        rest_s = (self._cpu_s() - before_s) / SHARE_MAX
+        entry.expires_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
 
 
-def _told(values: Any, problem: str, gone: bool) -> Told:
+def _encode_response(values: Any, problem: str, gone: bool) -> Told:
     """Encode an answer. ``gone``: repeating the question would be useless."""
     text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
     data = text.encode("ascii")

@@ -28,23 +28,23 @@ SEEN_MAX = 200
 
 
 class ScriptsShown:
-    """Jobs inside scripts, and those of a cluster if there is one (the port ``Shown``)."""
+    """A ``DataSource`` for jobs inside scripts. Other questions go to the cluster, if any."""
 
     def __init__(self, cluster: Shown | None) -> None:
         self._cluster = cluster
         self._lock = threading.Lock()
         self._past = Past(scripts_memory())
-        self._seen: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
+        self._jobs: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
         self._printed: dict[str, JobPrints] = {}
 
     def answer(self, question: str) -> Any:
-        kind, _, about = question.partition("/")
+        kind, _, job_id = question.partition("/")
         if question == "jobs":
             return self._all_jobs()
-        if kind == "job" and (told := self._job(about)) is not None:
-            return {**told, "runs": self._past.runs_of(told)}
-        if kind == "prints" and (told := self._prints(about)) is not None:
-            return told
+        if kind == "job" and (view := self._job(job_id)) is not None:
+            return {**view, "runs": self._past.other_runs(view)}
+        if kind == "prints" and (view := self._prints(job_id)) is not None:
+            return view
         if self._cluster is not None:
             return self._cluster.answer(question)
         if kind in ("job", "prints"):
@@ -54,28 +54,28 @@ class ScriptsShown:
         raise KeyError(question)
 
     def _all_jobs(self) -> dict[str, Any]:
-        scripts = self._look()
-        told: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
-        told |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": []}
+        scripts = self._scan()
+        view: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
+        view |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": []}
         if self._cluster is not None:
-            told = self._cluster.answer("jobs")
+            view = self._cluster.answer("jobs")
         jobs = [
-            {**line_of(line, ""), "program": _named(script)}
+            {**line_of(line, ""), "program": _script_name(script)}
             for script in scripts
             for line in script.node.jobs
         ]
         jobs = with_past(jobs, self._past.lines())
-        jobs = sorted([*jobs, *told["jobs"]], key=lambda job: job["state"] in ENDED)
-        return {**told, "jobs": jobs, "scripts": len(scripts)}
+        jobs = sorted([*jobs, *view["jobs"]], key=lambda job: job["state"] in ENDED)
+        return {**view, "jobs": jobs, "scripts": len(scripts)}
 
     def _job(self, job_id: str) -> dict[str, Any] | None:
         """Return the job; None if no script has had it."""
-        self._look()
+        self._scan()
         with self._lock:
-            script, job = self._seen.get(job_id, (None, None))
+            script, job = self._jobs.get(job_id, (None, None))
         command = "" if script is None else script.command
-        where = "a script on this machine" if script is None else _named(script)
-        past = remembered(self._past.memory, job_id)
+        where = "a script on this machine" if script is None else _script_name(script)
+        past = remembered(self._past.source, job_id)
         if past is not None:
             past = msgspec.structs.replace(past, command=command or past.command)
             timeline = past.timeline
@@ -84,17 +84,17 @@ class ScriptsShown:
             return {**job_of(past, None, replicas=1, timeline=timeline), "where": where}
         if job is None:
             return None
-        shown = job_of(as_past(job.status, command), job.tasks, replicas=1, status=job.status)
-        return {**shown, "where": where}
+        view = job_of(as_past(job.status, command), job.tasks, replicas=1, status=job.status)
+        return {**view, "where": where}
 
     def _prints(self, job_id: str) -> dict[str, Any] | None:
         """Return the latest lines that a job's tasks have printed; None if no script has had the
         job."""
-        self._look()
+        self._scan()
         with self._lock:
-            prints, is_known = self._printed.get(job_id), job_id in self._seen
+            prints, is_known = self._printed.get(job_id), job_id in self._jobs
         if prints is None:
-            is_known = is_known or remembered(self._past.memory, job_id) is not None
+            is_known = is_known or remembered(self._past.source, job_id) is not None
             return {"lines": [], "before": 0} if is_known else None
         lines = Unrepeated().of(job_id, prints.lines)
         return {
@@ -103,7 +103,7 @@ class ScriptsShown:
             "rest": ON_TERMINAL,
         }
 
-    def _look(self) -> list[ScriptJobs]:
+    def _scan(self) -> list[ScriptJobs]:
         """Return the running scripts. Jobs of ended scripts stay as they were last seen."""
         try:
             scripts = list(look(scripts_folder()))
@@ -112,14 +112,14 @@ class ScriptsShown:
         with self._lock:
             for script in scripts:
                 for job in script.jobs:
-                    self._seen[job.status.job_id] = script, job
+                    self._jobs[job.status.job_id] = script, job
                 for prints in script.prints:
                     self._printed[prints.job_id] = prints
-            for known in (self._seen, self._printed):
+            for known in (self._jobs, self._printed):
                 for job_id in list(known)[:-SEEN_MAX]:
                     del known[job_id]
         return [script for script in scripts if not script.ended]
 
 
-def _named(script: ScriptJobs) -> str:
+def _script_name(script: ScriptJobs) -> str:
     return script.command or f"process {script.pid}"

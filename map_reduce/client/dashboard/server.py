@@ -93,18 +93,18 @@ class PageServer:
         ConfigError: the port is taken.
     """
 
-    def __init__(self, shown: Shown, *, port: int = 0, reached_by: Sequence[str] = ()) -> None:
+    def __init__(self, source: Shown, *, port: int = 0, reached_by: Sequence[str] = ()) -> None:
         outside = [name for name in reached_by if "://" in name]
         self._outside = f"{outside[0].rstrip('/')}/" if outside else ""
         hosts = [name.partition("://")[2].partition("/")[0] for name in outside]
         names = [name for name in reached_by if name not in outside]
-        self._doors = Doors(filter(None, [*map(host_name, hosts), *names]))
-        self._answers = SharedAnswers(shown)
+        self._sessions = Doors(filter(None, [*map(host_name, hosts), *names]))
+        self._cache = SharedAnswers(source)
         self._server = WebServer(
             "the dashboard",
             HOST,
             port,
-            partial(_Handler, _files(), self._doors, self._answers),
+            partial(_Handler, _files(), self._sessions, self._cache),
             requests_max=REQUESTS_MAX,
             request_s_max=REQUEST_S_MAX,
         )
@@ -116,16 +116,16 @@ class PageServer:
 
     def link(self) -> str:
         """The page's address with a key that opens it once, in one browser."""
-        return f"{self._outside or self.address}#{self._doors.new_key()}"
+        return f"{self._outside or self.address}#{self._sessions.new_key()}"
 
-    def close(self, patience_s: float = 0.0) -> None:
-        """Close the server; can be repeated. Open pages get ``patience_s`` to see the end."""
-        self._answers.last_words(patience_s)
+    def close(self, timeout_s: float = 0.0) -> None:
+        """Close the server; can be repeated. Open pages get ``timeout_s`` to see the end."""
+        self._cache.drain(timeout_s)
         self._server.close()
 
 
 class _PageFile(NamedTuple):
-    kind: str
+    content_type: str
     packed: bytes
 
 
@@ -148,56 +148,56 @@ class _Handler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def __init__(
-        self, files: dict[str, _PageFile], doors: Doors, answers: SharedAnswers, *details: Any
+        self, files: dict[str, _PageFile], sessions: Doors, cache: SharedAnswers, *details: Any
     ) -> None:
         self._files = files
-        self._doors = doors
-        self._answers = answers
+        self._sessions = sessions
+        self._cache = cache
         super().__init__(*details)
 
     def setup(self) -> None:
         """The base class calls this for each connection."""
         super().setup()
-        self._stays_until_s = time.monotonic() + STAYS_S
+        self._keep_alive_until_s = time.monotonic() + STAYS_S
 
     def do_GET(self) -> None:
         """Send a file of the page, or an answer: ``/answers/QUESTION``."""
         path = self.path.partition("?")[0].lstrip("/")
         file = self._files.get(path)
-        if refusal := self._doors.refusal(self.headers, opens_page=file is not None):
-            self._say(HTTPStatus.FORBIDDEN, refusal)
+        if refusal := self._sessions.refusal(self.headers, opens_page=file is not None):
+            self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif file is not None:
-            self._send(HTTPStatus.OK, file.kind, file.packed)
+            self._send(HTTPStatus.OK, file.content_type, file.packed)
         elif not path.startswith("answers/"):
-            self._say(HTTPStatus.NOT_FOUND, "there is no such page")
-        elif self._is_known():
+            self._send_text(HTTPStatus.NOT_FOUND, "there is no such page")
+        elif self._check_session():
             self._answer(path.removeprefix("answers/"))
 
     def do_POST(self) -> None:
         """``/enter`` with a link's key returns a session, ``/link`` the key of another link."""
         key = self._body()
-        refusal = self._doors.refusal(self.headers, opens_page=False)
+        refusal = self._sessions.refusal(self.headers, opens_page=False)
         if refusal is not None:
-            self._say(HTTPStatus.FORBIDDEN, refusal)
+            self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif self.path == "/enter":
-            session = None if key is None else self._doors.enter(key)
+            session = None if key is None else self._sessions.redeem(key)
             if session is None:
-                self._say(
+                self._send_text(
                     HTTPStatus.FORBIDDEN,
                     "this link is invalid or was already used",
                 )
             else:
                 self._send_json(session)
         elif self.path != "/link":
-            self._say(HTTPStatus.NOT_FOUND, "there is no such page")
-        elif self._is_known():
-            self._send_json(self._doors.new_key())
+            self._send_text(HTTPStatus.NOT_FOUND, "there is no such page")
+        elif self._check_session():
+            self._send_json(self._sessions.new_key())
 
-    def _is_known(self) -> bool:
+    def _check_session(self) -> bool:
         """Whether the request has a valid session. If not, refuse it."""
-        is_known = self._doors.knows(self.headers.get(SESSION_HEADER, ""))
+        is_known = self._sessions.is_valid(self.headers.get(SESSION_HEADER, ""))
         if not is_known:
-            self._say(HTTPStatus.UNAUTHORIZED, "open the page with its link")
+            self._send_text(HTTPStatus.UNAUTHORIZED, "open the page with its link")
         return is_known
 
     def _body(self) -> str | None:
@@ -209,37 +209,41 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _answer(self, question: str) -> None:
         try:
-            told = self._answers.get(question)
+            response = self._cache.get(question)
         except KeyError:
-            self._say(HTTPStatus.NOT_FOUND, "there is no such answer")
+            self._send_text(HTTPStatus.NOT_FOUND, "there is no such answer")
             return
-        headers = {"ETag": f'"{told.tag}"', "Connection": self._connection()}
-        if self.headers.get("If-None-Match") == f'"{told.tag}"':
+        headers = {"ETag": f'"{response.tag}"', "Connection": self._connection()}
+        if self.headers.get("If-None-Match") == f'"{response.tag}"':
             self._send(HTTPStatus.NOT_MODIFIED, "", b"", headers)
         else:
-            self._send(HTTPStatus.OK, "application/json", told.packed, headers)
-        self._answers.was_sent(question, told)
+            self._send(HTTPStatus.OK, "application/json", response.packed, headers)
+        self._cache.mark_sent(question, response)
 
     def _connection(self) -> str:
         """Return the value of the header. The connection closes if a request has a body: if nothing
         reads the body, it would be taken for the next request."""
-        sends = self.headers.get("Content-Length") or self.headers.get("Transfer-Encoding")
-        return "close" if sends or time.monotonic() > self._stays_until_s else "keep-alive"
+        has_body = self.headers.get("Content-Length") or self.headers.get("Transfer-Encoding")
+        return "close" if has_body or time.monotonic() > self._keep_alive_until_s else "keep-alive"
 
     def _send_json(self, value: str) -> None:
         self._send(HTTPStatus.OK, "application/json", gzip.compress(json.dumps(value).encode()))
 
-    def _say(self, status: HTTPStatus, text: str) -> None:
+    def _send_text(self, status: HTTPStatus, text: str) -> None:
         self._send(status, "text/plain; charset=utf-8", gzip.compress(text.encode()))
 
     def _send(
-        self, status: HTTPStatus, kind: str, packed: bytes, more: dict[str, str] | None = None
+        self,
+        status: HTTPStatus,
+        content_type: str,
+        packed: bytes,
+        more: dict[str, str] | None = None,
     ) -> None:
         self.send_response(status)
         for name, value in (HEADERS | {"Connection": "close"} | (more or {})).items():
             self.send_header(name, value)
-        if kind:
-            self.send_header("Content-Type", kind)
+        if content_type:
+            self.send_header("Content-Type", content_type)
             self.send_header("Content-Encoding", "gzip")
             self.send_header("Content-Length", str(len(packed)))
         self.end_headers()

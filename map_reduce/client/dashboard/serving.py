@@ -54,7 +54,7 @@ def serve(
         NoNodeError: there is no cluster at the given address.
         ConfigError: the port is taken, or the certificates cannot be used.
     """
-    with contextlib.ExitStack() as stays:
+    with contextlib.ExitStack() as cleanup:
         cluster = None
         try:
             access = open_cluster(address, certs)
@@ -63,14 +63,14 @@ def serve(
                 raise
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
-            stays.callback(access.close)
+            cleanup.callback(access.close)
             cluster = ClusterShown(access, f"cluster {access.cluster_id[:8]}")
         server = PageServer(ScriptsShown(cluster), port=port, reached_by=host_names)
-        stays.callback(server.close)
+        cleanup.callback(server.close)
         print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
         sys.stdout.flush()
         if browser and has_screen():
-            stays.enter_context(opened(server.link()))
+            cleanup.enter_context(opened(server.link()))
         threading.Event().wait()
     return 0
 

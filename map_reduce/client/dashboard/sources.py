@@ -92,7 +92,7 @@ ADD_UP_S_MAX, LIST_S_MAX = 20.0, 5.0
 
 MASTER_SHARE_MAX = 0.005
 """To add up the cost of a job, and to list its tasks, the master needs time in proportion to them.
-Each of both is asked for so seldom that the master is busy with it for this share of the time."""
+Each of the two is requested so rarely that it takes at most this share of the master's time."""
 
 
 class Survey:
@@ -105,24 +105,24 @@ class Survey:
         self.nodes: dict[Member, NodeStatus] = {}
         self.silent: dict[Member, str] = {}
         self._asked_s: dict[Member, float] = {}
-        self._renew_s = 0.0  # time of the next round
+        self._refresh_s = 0.0  # time of the next round
 
-    def renew(self) -> None:
+    def refresh(self) -> None:
         """Ask some nodes, beginning with those that have waited longest.
 
         Raises:
             ClusterError: no node answers.
         """
         with self._lock:
-            if len(self.members) > SMALL_RING and time.monotonic() < self._renew_s:
+            if len(self.members) > SMALL_RING and time.monotonic() < self._refresh_s:
                 return  # a small ring is always asked: this can be the last answer to a page
             self.members = members = self._access.members_lately()
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
                     del known[member]
-            begun_s = time.monotonic()
-            for member in sorted(members, key=self._turn)[:ASKED_MAX]:
-                if time.monotonic() - begun_s > ROUND_S_MAX:
+            start_s = time.monotonic()
+            for member in sorted(members, key=self._priority)[:ASKED_MAX]:
+                if time.monotonic() - start_s > ROUND_S_MAX:
                     break
                 try:
                     node = self._access.peers.request(member.address, GetNode(), NodeStatus)
@@ -132,9 +132,9 @@ class Survey:
                     self.nodes[member] = node
                     self.silent.pop(member, None)
                 self._asked_s[member] = time.monotonic()
-            self._renew_s = time.monotonic() + RENEW_S
+            self._refresh_s = time.monotonic() + RENEW_S
 
-    def _turn(self, member: Member) -> tuple[float, Address]:
+    def _priority(self, member: Member) -> tuple[float, Address]:
         """Sort by age, then by address, so that the first rounds ask nodes all over the ring."""
         return self._asked_s.get(member, 0.0), member.address
 
@@ -142,8 +142,8 @@ class Survey:
 class Past:
     """The latest ended jobs, fetched at intervals. Safe to use from many threads."""
 
-    def __init__(self, memory: Memory) -> None:
-        self.memory = memory
+    def __init__(self, source: Memory) -> None:
+        self.source = source
         self._lock = threading.Lock()
         self._lines: list[PastJobLine] = []
         self._until_s = 0.0
@@ -152,11 +152,11 @@ class Past:
         """Return the list. Raises ClusterError."""
         with self._lock:
             if time.monotonic() >= self._until_s:
-                self._lines = past_lines(self.memory, JOBS_SHOWN_MAX)
+                self._lines = past_lines(self.source, JOBS_SHOWN_MAX)
                 self._until_s = time.monotonic() + PAST_S
             return self._lines
 
-    def runs_of(self, job: dict[str, Any]) -> list[dict[str, Any]]:
+    def other_runs(self, job: dict[str, Any]) -> list[dict[str, Any]]:
         """Return other jobs with the same name, for comparison."""
         return [
             line_of_past(line)
@@ -166,7 +166,7 @@ class Past:
 
 
 class ClusterShown:
-    """Answers the page's questions about a cluster (``dashboard.answers.Shown``).
+    """Answers the page's questions about a cluster. It is a ``DataSource``.
 
     Args:
         where: the name of the cluster, for people.
@@ -187,24 +187,24 @@ class ClusterShown:
         self._prints: OrderedDict[str, WatchedPrints] = OrderedDict()
 
     def answer(self, question: str) -> Any:
-        """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``; see ``Shown``."""
-        kind, _, about = question.partition("/")
+        """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
+        kind, _, job_id = question.partition("/")
         if question == "jobs":
             values = self._all_jobs()
         elif question == "ring":
             values = self._ring()
-        elif kind == "prints" and names.is_job_id(about):
-            values = self._prints_of(about).told()
-        elif kind == "job" and names.is_job_id(about):
-            values = self._job(about).seen()
-            values = {**values, "runs": self._past.runs_of(values)}
+        elif kind == "prints" and names.is_job_id(job_id):
+            values = self._watch_prints(job_id).view()
+        elif kind == "job" and names.is_job_id(job_id):
+            values = self._watch_job(job_id).view()
+            values = {**values, "runs": self._past.other_runs(values)}
         else:
             raise KeyError(question)
         return {**values, "where": self._where}
 
     def _all_jobs(self) -> dict[str, Any]:
         survey = self._survey
-        survey.renew()
+        survey.refresh()
         jobs = [line_of(line, master) for line, master in latest_of(lines_of(survey.nodes))]
         jobs = with_past(jobs, self._past.lines())
         return {
@@ -221,20 +221,20 @@ class ClusterShown:
         if len(members) <= SMALL_RING:
             return ring_of(report_of_ring(self._access, [member.address for member in members]))
         survey = self._survey
-        survey.renew()
+        survey.refresh()
         replicas = self._access.cluster.replicas
         return large_ring_of(survey.members, survey.nodes, survey.silent, replicas)
 
-    def _job(self, job_id: str) -> WatchedJob:
+    def _watch_job(self, job_id: str) -> WatchedJob:
         with self._lock:
             if job_id not in self._jobs:
                 command = self._command_of(job_id)
-                self._jobs[job_id] = WatchedJob(self._access, self._past.memory, job_id, command)
+                self._jobs[job_id] = WatchedJob(self._access, self._past.source, job_id, command)
                 if len(self._jobs) > SOURCES_MAX:
                     self._jobs.popitem(last=False)
             return self._jobs[job_id]
 
-    def _prints_of(self, job_id: str) -> WatchedPrints:
+    def _watch_prints(self, job_id: str) -> WatchedPrints:
         with self._lock:
             if job_id not in self._prints:
                 self._prints[job_id] = WatchedPrints(self._access, job_id)
@@ -252,9 +252,9 @@ class WatchedPrints:
         self._lines: list[LogLine] = []
         self._count = 0
 
-    def told(self) -> dict[str, Any]:
+    def view(self) -> dict[str, Any]:
         """Return the lines. Raises ClusterError."""
-        new = self._log.new(ASKED_MAX)
+        new = self._log.fetch_new(ASKED_MAX)
         self._count += len(new)
         lines = sorted([*self._lines, *new], key=lambda line: line.time_s)
         self._lines = lines[-LINES_MAX:]
@@ -269,63 +269,65 @@ class WatchedPrints:
 def with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
     """Return the jobs of the cluster, running ones first, then jobs that are only remembered."""
     ended = {line.job_id: line for line in past}
-    here = []
+    merged = []
     for job in jobs:
         line = ended.pop(job["id"], None)
         # A node that is not the job's master may not know yet that it has ended.
-        here.append(job if line is None else {**job, **line_of_past(line), "master": job["master"]})
-    here += map(line_of_past, ended.values())
-    return sorted(here, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
+        merged.append(
+            job if line is None else {**job, **line_of_past(line), "master": job["master"]}
+        )
+    merged += map(line_of_past, ended.values())
+    return sorted(merged, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
 
 
 class WatchedJob:
     """A job whose page is open. For one thread at a time."""
 
-    def __init__(self, access: Access, memory: Memory, job_id: str, command: str) -> None:
+    def __init__(self, access: Access, source: Memory, job_id: str, command: str) -> None:
         self._access = access
-        self._memory = memory
+        self._history = source
         self._job_id = job_id
         self._command = command
         self._replicas = access.cluster.replicas
-        self._source = JobSource(access, job_id, None)
+        self._poller = JobSource(access, job_id, None)
         self._tally, self._figures = Tally(), Figures()
-        self._add_up_s = 0.0  # when to ask for the sums again
-        self._list_s = 0.0  # when to ask for the tasks again
-        self._listed: JobTasks | None = None
+        self._next_totals_s = 0.0  # when to ask for the sums again
+        self._next_tasks_s = 0.0  # when to ask for the tasks again
+        self._last_tasks: JobTasks | None = None
         self._timeline: Timeline | None = None
         self._ended: dict[str, Any] | None = None
 
-    def seen(self) -> dict[str, Any]:
+    def view(self) -> dict[str, Any]:
         """Return everything that the job's page shows. Raises JobLostError, ClusterError."""
         if self._ended is not None:
             return self._ended
-        begun_s = time.monotonic()
-        adds_up = begun_s >= self._add_up_s
+        start_s = time.monotonic()
+        wants_totals = start_s >= self._next_totals_s
         try:
-            status = self._source.status(tally=adds_up)
+            status = self._poller.status(tally=wants_totals)
         except JobLostError:
-            return self._remembered()
+            return self._view_from_history()
         has_ended = status.progress.phase in ENDED
         if has_ended or status.figures.attempts:  # only the master adds them up
             self._tally, self._figures = status.tally, status.figures
-        if adds_up:
-            self._add_up_s = _next_question_s(begun_s, ADD_UP_S_MAX)
+        if wants_totals:
+            self._next_totals_s = _next_request_s(start_s, ADD_UP_S_MAX)
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
         tasks = self._tasks(status)
         self._timeline = self._timeline if tasks is None else tasks.timeline
         job = as_past(status, self._command)
-        shown = job_of(job, tasks, replicas=self._replicas, status=status)
+        job_view = job_of(job, tasks, replicas=self._replicas, status=status)
         if status.waiting_for:
-            here = [str(member) for member in self._access.last_members]
-            shown["waiting_for"] = [missed(status.waiting_for, here)]
-        if has_ended and shown["timeline"] is not None:
-            self._ended = shown
-        return shown
+            members = [str(member) for member in self._access.last_members]
+            job_view["waiting_for"] = [missed(status.waiting_for, members)]
+        if has_ended and job_view["timeline"] is not None:
+            self._ended = job_view
+        return job_view
 
-    def _remembered(self) -> dict[str, Any]:
+    def _view_from_history(self) -> dict[str, Any]:
         """Return what is remembered of the job, with its whole timeline if it was seen. Raises
         JobLostError."""
-        past = remembered(self._memory, self._job_id)
+        past = remembered(self._history, self._job_id)
         if past is None:
             raise JobLostError("no node knows this job any more")
         past = msgspec.structs.replace(past, command=self._command or past.command)
@@ -338,21 +340,21 @@ class WatchedJob:
         can be some seconds old."""
         if status.master is None:
             return None
-        begun_s = time.monotonic()
-        if begun_s < self._list_s and status.progress.phase not in ENDED:
-            return self._listed
+        start_s = time.monotonic()
+        if start_s < self._next_tasks_s and status.progress.phase not in ENDED:
+            return self._last_tasks
         try:
-            told = self._access.peers.request(
+            reply = self._access.peers.request(
                 status.master.address, GetTasks(self._job_id), JobTasks, NoJob
             )
         except ClusterError:  # a node of an older version, or one that is about to stop
             return None
-        self._list_s = _next_question_s(begun_s, LIST_S_MAX)
-        self._listed = told if isinstance(told, JobTasks) else None
-        return self._listed
+        self._next_tasks_s = _next_request_s(start_s, LIST_S_MAX)
+        self._last_tasks = reply if isinstance(reply, JobTasks) else None
+        return self._last_tasks
 
 
-def _next_question_s(begun_s: float, pause_s_max: float) -> float:
-    """When to ask the master again for what has taken it the time since then."""
+def _next_request_s(start_s: float, pause_s_max: float) -> float:
+    """Return when to repeat a request that began at ``start_s``: the slower, the later."""
     now_s = time.monotonic()
-    return now_s + min(pause_s_max, (now_s - begun_s) / MASTER_SHARE_MAX)
+    return now_s + min(pause_s_max, (now_s - start_s) / MASTER_SHARE_MAX)

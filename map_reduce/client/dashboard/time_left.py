@@ -44,29 +44,29 @@ def time_left(
         if not total:
             total, done = progress.map_tasks_total, progress.map_tasks_done
             points = [(mark.at_ms / 1000, mark.tasks) for mark in marks]
-        span = _left(points, now_s, done, total)
+        span = _estimate_phase(points, now_s, done, total)
         if span is None:
             return None
         low_s, high_s = span
         return low_s, high_s + (now_s + high_s) * REDUCE_TO_MAP
     if progress.phase == "reduce":
         mapped = [mark.at_ms / 1000 for mark in marks if mark.tasks < progress.map_tasks_total]
-        for_s = now_s - (mapped[-1] if mapped else 0.0)
-        if for_s < TOLD_AFTER_S or reduced < TOLD_FROM:
+        elapsed_s = now_s - (mapped[-1] if mapped else 0.0)
+        if elapsed_s < TOLD_AFTER_S or reduced < TOLD_FROM:
             return None
-        left_s = for_s * (1 - reduced) / reduced
+        left_s = elapsed_s * (1 - reduced) / reduced
         return left_s / UNEVEN, left_s * UNEVEN
     return None
 
 
-def _left(
-    points: Sequence[tuple[float, int]], for_s: float, done: int, total: int
+def _estimate_phase(
+    points: Sequence[tuple[float, int]], elapsed_s: float, done: int, total: int
 ) -> tuple[float, float] | None:
-    here = done - (points[0][1] if points else 0)  # without the work of earlier masters
-    if for_s < TOLD_AFTER_S or not total or done < TOLD_FROM * total or here <= 0:
+    done_here = done - (points[0][1] if points else 0)  # without the work of earlier masters
+    if elapsed_s < TOLD_AFTER_S or not total or done < TOLD_FROM * total or done_here <= 0:
         return None
-    spans = [for_s * (total - done) / here]
-    before = [point for point in points if point[0] <= (1 - LATELY) * for_s]
-    if before and (lately := done - before[-1][1]) > 0:
-        spans.append((for_s - before[-1][0]) * (total - done) / lately)
+    spans = [elapsed_s * (total - done) / done_here]
+    before = [point for point in points if point[0] <= (1 - LATELY) * elapsed_s]
+    if before and (done_recently := done - before[-1][1]) > 0:
+        spans.append((elapsed_s - before[-1][0]) * (total - done) / done_recently)
     return max(0.0, min(spans)), max(0.0, max(spans))

@@ -69,8 +69,8 @@ def failure_of(failure: Failure) -> Plain:
     notes: list[str] = []
     tries: list[str] = []
     for line in failure.message.splitlines():
-        if found := _FRAME.fullmatch(line):
-            frames.append({**found.groupdict(), "source": ""})
+        if frame := _FRAME.fullmatch(line):
+            frames.append({**frame.groupdict(), "source": ""})
         elif line.startswith("    ") and frames and not frames[-1]["source"]:
             frames[-1]["source"] = line.strip()
         elif _IN_USER_CODE.match(line) and not where:
@@ -117,13 +117,13 @@ def job_of(
     if tasks is not None:
         latest = msgspec.structs.replace(progress, elapsed_s=tasks.now_ms / 1000)
         reduced = tasks.reduced
-    line = timeline if tasks is None else tasks.timeline
+    current_timeline = timeline if tasks is None else tasks.timeline
     return {
         "id": job.job_id,
         "name": job.name,
         "state": progress.phase,
-        "progress": _progress(progress),
-        "left": time_left(latest, line.marks if line else (), reduced),
+        "progress": _progress_view(progress),
+        "left": time_left(latest, current_timeline.marks if current_timeline else (), reduced),
         "master": str(status.master) if status and status.master else "",
         "masters": job.epoch,
         "waiting_for": [*map(str, status.waiting_for)] if status else [],
@@ -138,15 +138,15 @@ def job_of(
         "failure": None if job.failure is None else failure_of(job.failure),
         "report": msgspec.to_builtins(report_of(job, replicas)),
         "explanation": measured(figures, progress.phase, combines=None).as_dict(),
-        "timeline": None if line is None else timeline_of(line),
-        "tasks": None if tasks is None else _tasks(tasks),
+        "timeline": None if current_timeline is None else timeline_of(current_timeline),
+        "tasks": None if tasks is None else _tasks_view(tasks),
     }
 
 
-def _progress(progress: Progress) -> Plain:
-    shown = JobProgress.of(progress)
+def _progress_view(progress: Progress) -> Plain:
+    snapshot = JobProgress.of(progress)
     return {
-        **shown._asdict(),
+        **snapshot._asdict(),
         "maps": (progress.map_tasks_done, progress.map_tasks_total),
         "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
         "attempts_failed": progress.attempts_failed,
@@ -158,8 +158,8 @@ def timeline_of(timeline: Timeline) -> Plain:
     return {
         "lanes": [(str(lane.node), lane.slot) for lane in timeline.lanes],
         "spans": [
-            (one.lane, one.from_ms, one.upto_ms, one.busy_ms, one.attempts, one.kind)
-            for one in timeline.spans
+            (span.lane, span.from_ms, span.upto_ms, span.busy_ms, span.attempts, span.kind)
+            for span in timeline.spans
         ],
         "marks": [
             (
@@ -172,7 +172,7 @@ def timeline_of(timeline: Timeline) -> Plain:
     }
 
 
-def _tasks(tasks: JobTasks) -> Plain:
+def _tasks_view(tasks: JobTasks) -> Plain:
     return {
         "now_ms": tasks.now_ms,
         "waiting": tasks.waiting,
@@ -197,15 +197,15 @@ def _tasks(tasks: JobTasks) -> Plain:
 def line_of(line: JobLine, master: str) -> Plain:
     """Return a job's entry in the list of jobs. ``master``: "" if no master answers."""
     waiting_for = [str(address) for address in line.waiting_for]
-    return _listed(line, ended_at_s=None, master=master, waiting_for=waiting_for)
+    return _list_entry(line, ended_at_s=None, master=master, waiting_for=waiting_for)
 
 
 def line_of_past(line: PastJobLine) -> Plain:
     """Return the entry of a job that is remembered."""
-    return _listed(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
+    return _list_entry(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
 
 
-def _listed(line: JobLine | PastJobLine, **more: Any) -> Plain:
+def _list_entry(line: JobLine | PastJobLine, **more: Any) -> Plain:
     progress = JobProgress.of(line.progress)
     return {
         "id": line.job_id,
@@ -229,7 +229,7 @@ def ring_of(report: RingReport) -> Plain:
         state = "cut off" if place.cut_off else place.standing
         nodes.append(
             {
-                **_node(place.member, report.nodes.get(place.member)),
+                **_node_view(place.member, report.nodes.get(place.member)),
                 "state": "suspected" if place.member in suspected else state,
                 "share": report.arc_share(place.member),
                 "owned": 0 if arc is None else arc.blocks,
@@ -237,7 +237,7 @@ def ring_of(report: RingReport) -> Plain:
             }
         )
     for silent in report.census.silent:
-        nodes.append({**_node(silent.member, None), "state": "silent", "why": silent.why})
+        nodes.append({**_node_view(silent.member, None), "state": "silent", "why": silent.why})
     return {
         "nodes": sorted(nodes, key=lambda node: float(node["at"])),
         "whole": report.whole,
@@ -263,7 +263,7 @@ def large_ring_of(
         state = "silent" if member in silent else "member"
         nodes.append(
             {
-                **_node(member, known.get(member)),
+                **_node_view(member, known.get(member)),
                 "state": state,
                 "why": silent.get(member, ""),
                 "share": arc / RING_SIZE,
@@ -283,8 +283,8 @@ def large_ring_of(
     }
 
 
-def _node(member: Member, node: NodeStatus | None) -> Plain:
-    about: Plain = {
+def _node_view(member: Member, node: NodeStatus | None) -> Plain:
+    view: Plain = {
         "address": str(member.address),
         "at": member.identifier / RING_SIZE,
         "id": f"{member.identifier:040x}"[:8],
@@ -295,14 +295,14 @@ def _node(member: Member, node: NodeStatus | None) -> Plain:
         "known": node is not None,
     }
     if node is None:
-        return {**about, "slots": 0, "busy": 0, "blocks": 0, "bytes": 0, "jobs": []}
-    masters_of = [line for line in node.jobs if line.progress.phase != "watched"]
+        return {**view, "slots": 0, "busy": 0, "blocks": 0, "bytes": 0, "jobs": []}
+    mastered = [line for line in node.jobs if line.progress.phase != "watched"]
     return {
-        **about,
+        **view,
         "slots": node.slots,
         "busy": node.slots_busy,
         "blocks": node.blocks,
         "bytes": node.block_bytes,
         "version": f"{node.version}, Python {node.python}",
-        "jobs": [(line.job_id, line.name, line.progress.phase) for line in masters_of[-20:]],
+        "jobs": [(line.job_id, line.name, line.progress.phase) for line in mastered[-20:]],
     }

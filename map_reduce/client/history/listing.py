@@ -31,17 +31,17 @@ LISTED_MAX = 50
 """Ended jobs in lists for people, unless they ask for all."""
 
 
-def past_jobs(memory: Memory, count: float = math.inf) -> list[JobInfo]:
+def past_jobs(source: Memory, count: float = math.inf) -> list[JobInfo]:
     """Return jobs that have ended, the latest first."""
-    return [_info(line) for line in past_lines(memory, count)]
+    return [_to_job_info(line) for line in past_lines(source, count)]
 
 
 def all_jobs(access: Access, past_max: float = math.inf) -> list[JobInfo]:
     """Return the jobs that the cluster has, then those that it remembers. Raises ClusterError."""
-    here = jobs_of(access)
-    past = {info.id: info for info in past_jobs(ClusterMemory(access), len(here) + past_max)}
+    current = jobs_of(access)
+    past = {info.id: info for info in past_jobs(ClusterMemory(access), len(current) + past_max)}
     jobs = []
-    for job in here:
+    for job in current:
         ended = past.pop(job.id, None)
         if ended is not None:  # other nodes than the master may not know yet that it has ended
             job = replace(
@@ -55,7 +55,7 @@ def all_jobs(access: Access, past_max: float = math.inf) -> list[JobInfo]:
     return jobs + [*past.values()][: None if past_max == math.inf else int(past_max)]
 
 
-def _info(line: PastJobLine) -> JobInfo:
+def _to_job_info(line: PastJobLine) -> JobInfo:
     return JobInfo(
         line.job_id,
         line.name,
@@ -102,10 +102,10 @@ def jobs_text(
     more = ""
     if sum(not job.kept for job in jobs) == LISTED_MAX == past_max:
         more = f"\n\nonly the last {LISTED_MAX} jobs without results are listed; --all lists all"
-    return note + _table(jobs) + more if jobs else "no jobs"
+    return note + _format_table(jobs) + more if jobs else "no jobs"
 
 
-def _table(jobs: Sequence[JobInfo]) -> str:
+def _format_table(jobs: Sequence[JobInfo]) -> str:
     lines = [
         f"{'job':<{ID_SHOWN + 2}}{'name':<20}{'state':<11}{'ended':<18}{'took':>8}"
         f"  {'results':<9}master"

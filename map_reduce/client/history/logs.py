@@ -67,9 +67,9 @@ class JobLog:
         self._job_id = job_id
         self._upto: dict[Address, int] = {}
         self._asked_s: dict[Address, float] = {}
-        self._unrepeated = Unrepeated()
+        self._duplicates = Unrepeated()
 
-    def new(self, asked_max: int | None = None) -> list[LogLine]:
+    def fetch_new(self, asked_max: int | None = None) -> list[LogLine]:
         """Return the lines since the last call, by time.
 
         Args:
@@ -78,20 +78,20 @@ class JobLog:
         Raises:
             ClusterError: no node answers.
         """
-        found: list[tuple[float, Address, WrittenLine]] = []
+        fetched: list[tuple[float, Address, WrittenLine]] = []
         problems: list[str] = []
         self.silent = []
         if asked_max is None:
             members = self._access.members()  # also those that joined a moment ago
         else:
             members = self._access.members_lately()
-            by_age = sorted(members, key=lambda one: self._asked_s.get(one.address, 0.0))
+            by_age = sorted(members, key=lambda member: self._asked_s.get(member.address, 0.0))
             members = tuple(by_age[:asked_max])
         for member in members:
             self._asked_s[member.address] = time.monotonic()
             try:
-                for line in self._lines_of(member.address):
-                    found.append((line.at_s, member.address, line))
+                for line in self._fetch_from(member.address):
+                    fetched.append((line.at_s, member.address, line))
             except ProtocolError:
                 continue  # a node of a version that keeps no lines
             except ClusterError as error:
@@ -99,47 +99,45 @@ class JobLog:
                 problems.append(str(error))
         if len(problems) == len(members):
             raise ClusterError(f"no node could show what the job printed: {'; '.join(problems)}")
-        found.sort(key=lambda one: one[0])
+        fetched.sort(key=lambda entry: entry[0])
         return [
             LogLine(task_of(line), line.number + 1, str(address), at_s, line.text)
-            for at_s, address, line in found
-            if self._unrepeated.of(self._job_id, [line])
+            for at_s, address, line in fetched
+            if self._duplicates.of(self._job_id, [line])
         ]
 
     def follow(self) -> Iterator[list[LogLine]]:
-        """Yield new lines until the job has ended. Raises as :meth:`new`."""
-        source = JobSource(self._access, self._job_id, None)
+        """Yield new lines until the job has ended. Raises as :meth:`fetch_new`."""
+        poller = JobSource(self._access, self._job_id, None)
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         ended = False
         while not ended:
             asked_s = time.monotonic()
             try:
-                ended = source.status(hold_s=FOLLOW_S).progress.phase in ENDED
+                ended = poller.status(hold_s=FOLLOW_S).progress.phase in ENDED
             except JobLostError:  # the job was released
                 ended = True
-            yield self.new()
+            yield self.fetch_new()
             if not ended:
                 pause.wait(FOLLOW_S - (time.monotonic() - asked_s))
 
-    def _lines_of(self, address: Address) -> Iterator[WrittenLine]:
+    def _fetch_from(self, address: Address) -> Iterator[WrittenLine]:
         more = True
         while more:
             upto = self._upto.get(address, 0)
-            told = self._access.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
-            if told.cut and told.lines:
-                yield _cut(told.lines[0], told.cut)
-            yield from told.lines
-            self._upto[address], more = told.upto, told.more
+            reply = self._access.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
+            if reply.cut and reply.lines:
+                yield _omission_notice(reply.lines[0], reply.cut)
+            yield from reply.lines
+            self._upto[address], more = reply.upto, reply.more
 
 
-def _cut(before: WrittenLine, count: int) -> WrittenLine:
+def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:
     text = f"… {count:,} lines of this node were left out here …"
     return WrittenLine("cut", 0, 0, 0, PLACES_MAX, before.at_s, text, False)
 
 
-def print_logs(
-    address: str | None, certs: str | Path | None, beginning: str, *, follow: bool
-) -> None:
+def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, follow: bool) -> None:
     """Print the lines of a job's tasks, for ``map-reduce logs``.
 
     For a job that ran inside a script, print the last lines of the task that failed.
@@ -147,30 +145,30 @@ def print_logs(
     Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids begin so.
     """
     try:
-        _print_of_cluster(address, certs, beginning, follow=follow)
+        _print_from_cluster(address, certs, prefix, follow=follow)
     except (NoNodeError, JobLostError):
-        if not is_free(address) or not _print_of_script(beginning):
+        if not is_free(address) or not _print_from_script(prefix):
             raise
 
 
-def _print_of_cluster(
-    address: str | None, certs: str | Path | None, beginning: str, *, follow: bool
+def _print_from_cluster(
+    address: str | None, certs: str | Path | None, prefix: str, *, follow: bool
 ) -> None:
     with open_cluster(address, certs) as access:
-        written = JobLog(access, find_any_job(access, beginning))
-        for lines in written.follow() if follow else [written.new()]:
+        job_log = JobLog(access, find_any_job(access, prefix))
+        for lines in job_log.follow() if follow else [job_log.fetch_new()]:
             for line in lines:
                 print(printable(str(line).expandtabs()))
             sys.stdout.flush()
-        if written.silent:
-            nodes = ", ".join(written.silent)
+        if job_log.silent:
+            nodes = ", ".join(job_log.silent)
             print(f"map-reduce: the output of {nodes} is missing: no answer", file=sys.stderr)
 
 
-def _print_of_script(beginning: str) -> bool:
+def _print_from_script(prefix: str) -> bool:
     """Print the kept lines of a script's job; return whether there is such a job."""
     try:
-        record = record_of_script(beginning)
+        record = record_of_script(prefix)
     except JobLostError:
         return False
     for line in record.output.splitlines():

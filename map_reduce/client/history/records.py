@@ -49,8 +49,7 @@ LEFT_OUT_SHOWN_MAX = 10
 
 
 def as_past(status: JobStatus, command: str = "") -> PastJob:
-    """Return what a master told, in the form in which ended jobs are remembered. Unknown times are
-    0.0."""
+    """Convert a job's status to an entry of the history. Unknown times are 0.0."""
     tally = status.tally
     return PastJob(
         status.job_id,
@@ -107,7 +106,7 @@ class JobRecord:
 
     @property
     def failed_calls(self) -> list[FailedCall]:
-        """Calls that can be made :func:`once more <map_reduce.client.history.replay.again>`."""
+        """Calls that can be made :func:`again <map_reduce.client.history.replay.again>`."""
         return calls_of(self._failure, self._tally)
 
     def explain(self) -> Explanation:
@@ -124,110 +123,115 @@ class JobRecord:
         }
         values["skipped"] = [skipped._asdict() for skipped in self.skipped]
         values["explanation"] = self.explain().as_dict()
-        found: dict[str, Any] = msgspec.to_builtins(values)
-        return found
+        plain: dict[str, Any] = msgspec.to_builtins(values)
+        return plain
 
     def __str__(self) -> str:
         """Return all of it for a terminal. Names from other users cannot move the cursor."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", self.id), ("name", self.name), ("state", self.state)]
-        rows += [(what, clock_text(at_s)) for what, at_s in times if at_s]
+        rows += [(label, clock_text(at_s)) for label, at_s in times if at_s]
         rows += [("took", time_text(self.time_s))] if self.time_s else []
-        done = self.progress
-        rows += [("tasks", f"{done.tasks_done:,} of {done.tasks_total:,}")]
-        rows += [("records", f"{done.records:,}")]
+        progress = self.progress
+        rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]
+        rows += [("records", f"{progress.records:,}")]
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
         if self.skipped_total:
             rows.append(("left out", f"{self.skipped_total:,} records and keys"))
-            rows += [("", f"{one.where}: {one.error}") for one in self.skipped[:LEFT_OUT_SHOWN_MAX]]
-        lines = [f"{what:<11}{printable(text)}".rstrip() for what, text in rows]
+            rows += [
+                ("", f"{skipped.where}: {skipped.error}")
+                for skipped in self.skipped[:LEFT_OUT_SHOWN_MAX]
+            ]
+        lines = [f"{label:<11}{printable(text)}".rstrip() for label, text in rows]
         if self.error_text:
             lines += ["", *map(printable, self.error_text.replace("\t", "    ").splitlines())]
         if self.output:
             lines += ["", "last output of this task:"]
             lines += [f"  {printable(line)}" for line in self.output.splitlines()]
         if self.failed_calls:
-            again = f"map-reduce replay {self.id[:ID_SHOWN]} --pdb"
-            lines += ["", f"to call the function again in a debugger: {again}"]
+            command = f"map-reduce replay {self.id[:ID_SHOWN]} --pdb"
+            lines += ["", f"to call the function again in a debugger: {command}"]
         if self.state == "done":
             lines += ["", printable(str(self.report)), "", str(self.explain())]
         return "\n".join(lines)
 
 
-def record_of(access: Access, beginning: str) -> JobRecord:
-    """Return what a cluster knows of the job whose id starts with ``beginning``.
+def record_of(access: Access, prefix: str) -> JobRecord:
+    """Return what a cluster knows of the job whose id starts with ``prefix``.
 
     Raises:
         JobLostError: no job has such an id.
         ConfigError: several ids start so; the message names them.
         ClusterError: no node answers.
     """
-    memory = ClusterMemory(access)
-    job_id = find_any_job(access, beginning)
+    source = ClusterMemory(access)
+    job_id = find_any_job(access, prefix)
     replicas = access.cluster.replicas
-    past = remembered(memory, job_id)
+    past = remembered(source, job_id)
     if past is not None:
-        return _record(past, replicas)
+        return _to_record(past, replicas)
     try:
         status = JobSource(access, job_id, None).status(tally=True)
     except JobLostError:
-        raise _unknown(beginning) from None
+        raise _unknown_job_error(prefix) from None
     now_s, progress = time.time(), status.progress
     ended_at_s = now_s if progress.phase in ENDED else 0.0
     # A job that waits for the nodes of its record has no master that knows its time.
     submitted_at_s = now_s - progress.elapsed_s if progress.elapsed_s else 0.0
     times = {"submitted_at_s": submitted_at_s, "ended_at_s": ended_at_s}
-    return _record(msgspec.structs.replace(as_past(status), **times), replicas)
+    return _to_record(msgspec.structs.replace(as_past(status), **times), replicas)
 
 
-def find_any_job(access: Access, beginning: str) -> str:
+def find_any_job(access: Access, prefix: str) -> str:
     """Return the id of a job that the cluster has or remembers. Raises as :func:`record_of`."""
-    return _find(ClusterMemory(access), beginning, lambda: jobs_of(access))
+    return _resolve_prefix(ClusterMemory(access), prefix, lambda: jobs_of(access))
 
 
-def record_of_script(beginning: str) -> JobRecord:
+def record_of_script(prefix: str) -> JobRecord:
     """Return what is known of a job that ran inside a script."""
-    memory = scripts_memory()
-    past = remembered(memory, _find(memory, beginning, list))
+    source = scripts_memory()
+    past = remembered(source, _resolve_prefix(source, prefix, list))
     if past is None:
-        raise _unknown(beginning)
-    return _record(past, replicas=1)
+        raise _unknown_job_error(prefix)
+    return _to_record(past, replicas=1)
 
 
-def job_record(address: str | None, certs: str | Path | None, beginning: str) -> JobRecord:
+def job_record(address: str | None, certs: str | Path | None, prefix: str) -> JobRecord:
     """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
     try:
         access = open_cluster(address, certs)
     except NoNodeError:
         if not is_free(address):
             raise
-        return record_of_script(beginning)
+        return record_of_script(prefix)
     try:
-        return record_of(access, beginning)
+        return record_of(access, prefix)
     except JobLostError:
         if not is_free(address):
             raise
-        return record_of_script(beginning)
+        return record_of_script(prefix)
     finally:
         access.close()
 
 
-def _find(memory: Memory, beginning: str, others: Callable[[], list[JobInfo]]) -> str:
-    def found(wanted: str) -> dict[str, str]:
-        lines = past_lines(memory, CANDIDATES_MAX, wanted)
-        return {line.job_id: line.name for line in lines} | {job.id: job.name for job in others()}
+def _resolve_prefix(source: Memory, prefix: str, current_jobs: Callable[[], list[JobInfo]]) -> str:
+    def list_names(wanted: str) -> dict[str, str]:
+        lines = past_lines(source, CANDIDATES_MAX, wanted)
+        return {line.job_id: line.name for line in lines} | {
+            job.id: job.name for job in current_jobs()
+        }
 
-    return whole_id(beginning, found, _unknown)
+    return whole_id(prefix, list_names, _unknown_job_error)
 
 
-def _unknown(beginning: str) -> JobLostError:
+def _unknown_job_error(prefix: str) -> JobLostError:
     return JobLostError(
-        f"no job is known whose id begins with {beginning!r}. `map-reduce jobs --all` lists the "
+        f"no job is known whose id begins with {prefix!r}. `map-reduce jobs --all` lists the "
         "known jobs; with --scripts, it lists jobs that ran inside scripts"
     )
 
 
-def _record(job: PastJob, replicas: int) -> JobRecord:
+def _to_record(job: PastJob, replicas: int) -> JobRecord:
     tally, failure = job.tally, job.failure
     return JobRecord(
         id=job.job_id,

@@ -98,13 +98,13 @@ def again(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
 
 def print_error(error: Exception) -> None:
     """Print an exception of the user's function, with the calls inside that function only."""
-    calls = error.__traceback__
-    while calls is not None and calls.tb_frame.f_globals.get("__package__") in _CALLERS:
-        calls = calls.tb_next
-    traceback.print_exception(error.with_traceback(calls or error.__traceback__))
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_globals.get("__package__") in _CALLERS:
+        frames = frames.tb_next
+    traceback.print_exception(error.with_traceback(frames or error.__traceback__))
 
 
-def _folder() -> Path:
+def _replay_folder() -> Path:
     return state_folder() / "replay"
 
 
@@ -118,13 +118,13 @@ def keep_functions(job_id: str, job: Job) -> None:
     data = mask_arguments(pickle_functions(job), [str(word) for word in sys.argv])
     if len(data) > BYTES_MAX:
         return
-    folder = _folder()
+    folder = _replay_folder()
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
         file.write(data)
     os.replace(file.name, folder / job_id)
-    kept = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
-    for path in kept[:-JOBS_MAX]:
+    paths = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
+    for path in paths[:-JOBS_MAX]:
         path.unlink(missing_ok=True)
 
 
@@ -140,7 +140,7 @@ def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
         FunctionError: the functions cannot be loaded here.
     """
     try:
-        data = (_folder() / job_id).read_bytes()
+        data = (_replay_folder() / job_id).read_bytes()
     except OSError:
         raise JobError(
             f"the functions of job {job_id} are not on this machine. Replay the job on the "

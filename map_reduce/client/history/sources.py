@@ -31,7 +31,7 @@ ASKED_MAX = 3
 
 
 class Memory(Protocol):
-    """A source that remembers jobs."""
+    """A source of past jobs: a cluster, or the history on this machine."""
 
     def listed(self, message: ListPastJobs) -> PastJobLines: ...
 
@@ -47,48 +47,48 @@ class ClusterMemory:
 
     def __init__(self, access: Access) -> None:
         self._access = access
-        self._best: Address | None = None
+        self._best_informed: Address | None = None
 
     def listed(self, message: ListPastJobs) -> PastJobLines:
         """The first call finds the node that knows the most jobs; later calls ask only that
         node."""
-        found: PastJobLines | None = None
+        best: PastJobLines | None = None
         problems: list[str] = []
         addresses = [member.address for member in self._access.members_lately()]
-        left = ASKED_MAX if self._best is None else 1
-        for address in sorted(addresses, key=lambda address: address != self._best):
+        asks_left = ASKED_MAX if self._best_informed is None else 1
+        for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
-                told = self._access.peers.request(address, message, PastJobLines)
+                reply = self._access.peers.request(address, message, PastJobLines)
             except ProtocolError:  # a node of a version that remembers nothing
-                told = PastJobLines((), False)
+                reply = PastJobLines((), False)
             except ClusterError as error:
                 problems.append(str(error))
                 continue
-            if found is None or told.known > found.known:
-                found, self._best = told, address
-            left -= 1
-            if not left:
+            if best is None or reply.known > best.known:
+                best, self._best_informed = reply, address
+            asks_left -= 1
+            if not asks_left:
                 break
-        if found is None:
+        if best is None:
             raise ClusterError(f"no node could list past jobs: {'; '.join(problems)}")
-        return found
+        return best
 
     def told(self, message: GetPastJobs) -> PastJobs:
         """Return the answer of the first node that knows all these jobs, or else of the last
         node."""
-        told, problems = None, []
+        reply, problems = None, []
         for member in self._access.members():
             try:
-                told = self._access.peers.request(member.address, message, PastJobs)
+                reply = self._access.peers.request(member.address, message, PastJobs)
             except ProtocolError:
-                told = told or PastJobs(())
+                reply = reply or PastJobs(())
             except ClusterError as error:
                 problems.append(str(error))
-            if told is not None and len(told.lines) == len(message.job_ids):
+            if reply is not None and len(reply.lines) == len(message.job_ids):
                 break
-        if told is None:
+        if reply is None:
             raise ClusterError(f"no node answers: {'; '.join(problems)}")
-        return told
+        return reply
 
 
 def scripts_memory() -> History:
@@ -102,32 +102,36 @@ def scripts_memory() -> History:
     )
 
 
-def past_lines(memory: Memory, count: float = math.inf, beginning: str = "") -> list[PastJobLine]:
-    """Return the latest ended jobs whose ids start with ``beginning``. Their names are redacted,
+def past_lines(source: Memory, count: float = math.inf, prefix: str = "") -> list[PastJobLine]:
+    """Return the latest ended jobs whose ids start with ``prefix``. Their names are redacted,
     because earlier versions stored them with secrets."""
-    found: list[PastJobLine] = []
-    message = ListPastJobs(math.inf, "", beginning)
-    while len(found) < count:
-        told = memory.listed(message)
-        found += (msgspec.structs.replace(one, name=redact_links(one.name)) for one in told.lines)
-        if not (told.more and told.lines):
+    lines: list[PastJobLine] = []
+    message = ListPastJobs(math.inf, "", prefix)
+    while len(lines) < count:
+        reply = source.listed(message)
+        lines += (
+            msgspec.structs.replace(line, name=redact_links(line.name)) for line in reply.lines
+        )
+        if not (reply.more and reply.lines):
             break
-        last = told.lines[-1]
-        message = ListPastJobs(last.ended_at_s, last.job_id, beginning)
-    return found if count == math.inf else found[: int(count)]
+        last = reply.lines[-1]
+        message = ListPastJobs(last.ended_at_s, last.job_id, prefix)
+    return lines if count == math.inf else lines[: int(count)]
 
 
 def job_duration_s(job: PastJobLine | PastJob) -> float:
-    """Return the time that the last master measured or, after several masters, the time between two
-    machines' clocks."""
+    """Return the time that the last master measured.
+
+    After several masters, it is the difference between the clocks of two machines.
+    """
     if job.epoch <= 1 or not job.submitted_at_s:
         return job.progress.elapsed_s
     return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
 
 
-def remembered(memory: Memory, job_id: str) -> PastJob | None:
+def remembered(source: Memory, job_id: str) -> PastJob | None:
     """Return what is remembered of a job that has ended; None if nothing is."""
-    for line in memory.told(GetPastJobs((job_id,))).lines:
+    for line in source.told(GetPastJobs((job_id,))).lines:
         try:
             return redacted(past_job_of(line))
         except ProtocolError:

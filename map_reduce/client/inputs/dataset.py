@@ -29,9 +29,9 @@ class InRing:
     """
 
     def __init__(self) -> None:
-        self._lock_of_uses = threading.Lock()
-        self._uses = 0
-        self._unwanted = False
+        self._pin_lock = threading.Lock()
+        self._pins = 0
+        self._is_released = False
 
     def as_source(self) -> AnyInput:
         """Return the input for a job; wait until it is there."""
@@ -42,24 +42,24 @@ class InRing:
         raise NotImplementedError
 
     def hold(self) -> None:
-        """Note that a job reads it from now on."""
-        with self._lock_of_uses:
-            self._uses += 1
+        """Pin the data: a job reads it from now on."""
+        with self._pin_lock:
+            self._pins += 1
 
     def let_go(self) -> None:
-        """Note that this job has ended."""
-        with self._lock_of_uses:
-            self._uses -= 1
-            due = self._unwanted and not self._uses
-        if due:
+        """Unpin the data: the job that read it has ended."""
+        with self._pin_lock:
+            self._pins -= 1
+            can_delete = self._is_released and not self._pins
+        if can_delete:
             self._delete()
 
     def release(self) -> None:
         """Let the cluster delete it: at once, or as soon as the jobs that read it have ended."""
-        with self._lock_of_uses:
-            self._unwanted = True
-            due = not self._uses
-        if due:
+        with self._pin_lock:
+            self._is_released = True
+            can_delete = not self._pins
+        if can_delete:
             self._delete()
 
     def _delete(self) -> None:
@@ -67,7 +67,7 @@ class InRing:
 
 
 class Dataset(InRing):
-    """What :meth:`ServerInterface.dataset` returns; pass it to ``startup`` in place of the data.
+    """A stored input, from :meth:`ServerInterface.dataset`. Pass it to ``startup`` as the data.
 
     A ``with`` block releases it at its end. It is deleted as soon as it is released and no job
     reads it any more, or when its time is up.

@@ -12,8 +12,8 @@ a list or tuple of Paths               these files
 :class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
 a data frame or a table of pyarrow     ``map(row_number, row)``
 a mapping                              ``map(key, value)``
-a job's handle                         ``map(key, result)`` of what it results in
-a :class:`Dataset`                     as what it was made of
+a job's handle                         ``map(key, result)`` of its results
+a :class:`Dataset`                     like the data that it was made from
 a list or tuple with one of these two  several inputs, one after another
 any other iterable                     ``map(index, item)``, indices from 0
 =====================================  =======================================================
@@ -58,15 +58,15 @@ def as_several(data: Any) -> Sequence[Any]:
 
 
 def held(data: Any) -> list[InRing]:
-    """Hold the inputs that are in the ring, and return them; the caller has to let them go."""
-    reads = [part for part in as_several(data) if isinstance(part, InRing)]
-    for part in reads:
+    """Pin the inputs that are in the ring, and return them. The caller has to unpin them."""
+    pinned = [part for part in as_several(data) if isinstance(part, InRing)]
+    for part in pinned:
         part.hold()
-    return reads
+    return pinned
 
 
 def read_inputs(data: Any, *, may_leave_out: bool = False) -> list[AnyInput]:
-    """Read all inputs of :func:`as_several`. Raises as :func:`read_input` and
+    """Describe all inputs of :func:`as_several`. Raises as :func:`read_input` and
     :meth:`InRing.as_source`."""
     names: dict[str, str] = {}
     return [
@@ -78,7 +78,7 @@ def read_inputs(data: Any, *, may_leave_out: bool = False) -> list[AnyInput]:
 def read_input(
     data: Any, may_leave_out: bool = False, names: dict[str, str] | None = None
 ) -> ItemInput | FileInput:
-    """Tell what ``data`` is. Opens no file and takes nothing from an iterator, but looks up
+    """Describe one input. Opens no file and takes nothing from an iterator, but looks up
     addresses.
 
     ``may_leave_out``: unreadable files are no error, as long as there are others.
@@ -95,9 +95,9 @@ def read_input(
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")
         _check_encoding(data.encoding, data.errors)
-        form = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
+        text_format = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
         return list_files(
-            data.paths, form, may_leave_out, names, encoded_options(data.storage_options)
+            data.paths, text_format, may_leave_out, names, encoded_options(data.storage_options)
         )
     if isinstance(data, os.PathLike):
         return list_files((data,), TextFormat(), may_leave_out, names)
@@ -127,10 +127,10 @@ def read_input(
     if isinstance(data, Mapping):
         return ItemInput(data.items(), keyed=True, length=len(data))
     if isinstance(data, list | tuple):
-        paths = _paths_among(data)
+        paths = _as_paths(data)
         if paths:
             return list_files(paths, TextFormat(), may_leave_out, names)
-        _warn_of_names(data)
+        _warn_of_file_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:
         iter(data)
@@ -146,7 +146,7 @@ def read_input(
     return ItemInput(data, keyed=False, length=length)
 
 
-def _paths_among(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
+def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
     """Return ``data`` if all items are Paths, or an empty list if none is.
 
     Raises:
@@ -157,11 +157,11 @@ def _paths_among(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
         raise InputTypeError(
             "the input has Files(...) among its items; name all files in one: Files('a', 'b')"
         )
-    of_paths = {kind for kind in kinds if issubclass(kind, os.PathLike)}
-    if not of_paths:
+    path_types = {kind for kind in kinds if issubclass(kind, os.PathLike)}
+    if not path_types:
         return []
-    if of_paths != kinds:
-        index = next(i for i, item in enumerate(data) if type(item) not in of_paths)
+    if path_types != kinds:
+        index = next(i for i, item in enumerate(data) if type(item) not in path_types)
         raise InputTypeError(
             f"some items of the input are paths, but item {index} is of type "
             f"{type(data[index]).__name__}; pass Paths only to read files, or, to map the paths "
@@ -170,10 +170,12 @@ def _paths_among(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
     return list(data)
 
 
-def _warn_of_names(data: list[Any] | tuple[Any, ...]) -> None:
+def _warn_of_file_names(data: list[Any] | tuple[Any, ...]) -> None:
     """Warn if items are names of files, as from ``glob.glob("*.txt")``: map gets only the names."""
-    some = data[:3]
-    if some and all(type(item) is str and "\n" not in item and _is_file(item) for item in some):
+    first_items = data[:3]
+    if first_items and all(
+        type(item) is str and "\n" not in item and _is_file(item) for item in first_items
+    ):
         warn(
             "the input is a list of file names, so map gets these names, not the lines of the "
             "files. To read the files, pass Files(*names)"

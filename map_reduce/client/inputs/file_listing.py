@@ -93,33 +93,34 @@ def list_files(
     names: dict[str, str],
     storage_options: str = "",
 ) -> FileInput:
-    found: list[str] = []
+    """Expand paths, patterns and addresses into the files of one input."""
+    absolute_paths: list[str] = []
     size_bytes = 0
     pipes: list[str] = []
     unread: list[UnreadFile] = []
     errors: list[InputError] = []
-    named = [
+    user_paths = [
         local_path(path) if local.is_address(path) else path for path in map(os.fsdecode, paths)
     ]
-    addresses = [*filter(local.is_address, named)]
-    at_addresses = _Addresses(addresses, format, storage_options, names)
+    addresses = [*filter(local.is_address, user_paths)]
+    remote_files = _RemoteFiles(addresses, format, storage_options, names)
     groups: list[_PathMatches] = []
-    for path in named:
+    for path in user_paths:
         try:
             is_address = local.is_address(path)
-            groups.append(at_addresses.matches(path) if is_address else _matches(path, format))
+            groups.append(remote_files.matches(path) if is_address else _match_local(path, format))
         except InputMissingError as error:
             if not may_leave_out or glob.has_magic(path):
                 raise
             errors.append(error)
-            unread.append(UnreadFile(_shown(redact_argument(path)), str(error)))
+            unread.append(UnreadFile(_display_name(redact_argument(path)), str(error)))
     for matching in _without_overlap(groups):
         for match in matching:
             try:
                 absolute, is_pipe, file_bytes = (
-                    _absolute(match) if isinstance(match, str) else at_addresses.take(match)
+                    _inspect_local(match) if isinstance(match, str) else remote_files.take(match)
                 )
-                found.append(absolute)
+                absolute_paths.append(absolute)
                 size_bytes += file_bytes
                 if is_pipe:
                     pipes.append(absolute)
@@ -127,21 +128,23 @@ def list_files(
                 if not may_leave_out or is_missing_package(error):
                     raise
                 errors.append(error)
-                name = _shown(match) if isinstance(match, str) else at_addresses.name_of(match)
+                name = (
+                    _display_name(match) if isinstance(match, str) else remote_files.name_of(match)
+                )
                 unread.append(UnreadFile(name, str(error)))
-    if errors and not found:
+    if errors and not absolute_paths:
         raise errors[0]
-    stored = at_addresses.stored
+    stored = remote_files.stored
     if readers_kinds.kind_of(format).is_table:
         from map_reduce.readers.tables import texts_in_folders
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
-        if texts := texts_in_folders(found):
+        if texts := texts_in_folders(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
-    more = may_leave_out, tuple(unread), tuple(pipes), stored, size_bytes
-    return FileInput(tuple(found), format, *more)
+    other_fields = may_leave_out, tuple(unread), tuple(pipes), stored, size_bytes
+    return FileInput(tuple(absolute_paths), format, *other_fields)
 
 
 class _PathMatches(msgspec.Struct, frozen=True):
@@ -179,13 +182,13 @@ def _identity(file: str | StoredFile) -> str:
     return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
 
 
-def _matches(path: str, format: TextFormat) -> _PathMatches:
+def _match_local(path: str, format: TextFormat) -> _PathMatches:
     """Return the files of a path or pattern, or of a folder with a table, as Spark and Dask save
     it."""
     folder = os.path.expanduser(path)
     is_table = readers_kinds.kind_of(format).is_table
     if is_table and os.path.isdir(folder):
-        return _PathMatches(path, _table_in(folder), is_listed=True)
+        return _PathMatches(path, _list_table_folder(folder), is_listed=True)
     files = matches(path)
     is_listed = files not in ([path], [folder])
     if is_table and is_listed:
@@ -196,20 +199,20 @@ def _matches(path: str, format: TextFormat) -> _PathMatches:
     return _PathMatches(path, files, is_listed)
 
 
-def _table_in(folder: str) -> list[str]:
+def _list_table_folder(folder: str) -> list[str]:
     """Return the files of the table in a local folder."""
     links: list[str] = []
     files = unique_files(sorted(set(glob_files(os.path.join(glob.escape(folder), "**"), links))))
     warn_of_links(os.path.join(folder, "**"), links)
     notes: list[str] = []
-    files = table_folders.table_files(folder, files, lambda paths: map(_head, paths), notes)
+    files = table_folders.table_files(folder, files, lambda paths: map(_read_magic, paths), notes)
     _refuse_versioned_tables(files)
     for note in notes:
         warn(note)
     return files
 
 
-def _head(path: str) -> bytes | None:
+def _read_magic(path: str) -> bytes | None:
     try:
         with local.open_file(path) as file:
             return file.read_at(0, table_folders.MAGIC_BYTES)
@@ -223,19 +226,19 @@ def _refuse_versioned_tables(files: list[str]) -> None:
     paths = [os.path.join(real[folder], name) for folder, name in map(os.path.split, files)]
     table_folders.refuse_versioned_tables(
         [*paths, *map(os.path.realpath, filter(os.path.islink, files))],
-        lambda folders: map(_names_in, folders),
+        lambda folders: map(_list_folder, folders),
         lambda logs: (Path(log).read_bytes() for log in logs),
     )
 
 
-def _names_in(folder: str) -> list[str] | None:
+def _list_folder(folder: str) -> list[str] | None:
     try:
         return os.listdir(folder)
     except OSError:
         return None
 
 
-def _shown(path: str) -> str:
+def _display_name(path: str) -> str:
     return os.fsencode(os.path.abspath(path)).decode("utf-8", "backslashreplace")
 
 
@@ -270,7 +273,7 @@ def local_path(address: str) -> str:
     return path if os.path.lexists(path) else urllib.parse.unquote(path)
 
 
-class _Addresses:
+class _RemoteFiles:
     """Looks up files at addresses, all together.
 
     Args:
@@ -284,7 +287,7 @@ class _Addresses:
         self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
     ) -> None:
         self.stored: dict[str, FileText] = {}
-        self._found: dict[str, FoundFiles] = {}
+        self._listings: dict[str, FoundFiles] = {}
         self._format = format
         self._storage = Storage(options=options)
         self._names = names
@@ -292,14 +295,14 @@ class _Addresses:
             from map_reduce.readers.storage.addresses import look_up  # few jobs need it
 
             is_table = readers_kinds.kind_of(format).is_table
-            self._found = look_up(addresses, self._storage, of_tables=is_table)
+            self._listings = look_up(addresses, self._storage, of_tables=is_table)
 
     def matches(self, address: str) -> _PathMatches:
         """Return the files at an address, and warn of files that are left out."""
-        found = self._found[address]
-        for text in found.warnings[:WARNINGS_MAX]:
+        listing = self._listings[address]
+        for text in listing.warnings[:WARNINGS_MAX]:
             warn(text)
-        return _PathMatches(address, found.files, found.is_listed)
+        return _PathMatches(address, listing.files, listing.is_listed)
 
     def name_of(self, file: StoredFile) -> str:
         """Return a name without secrets that no other address of the job has."""
@@ -327,7 +330,7 @@ class _Addresses:
         return file.address, file.size is None or (size > 0 and not in_ranges), size
 
 
-def _absolute(path: str) -> tuple[str, bool, int]:
+def _inspect_local(path: str) -> tuple[str, bool, int]:
     """Return the file's absolute path, whether it is a pipe, and its size.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Cut text files into splits at line ends, with exact line numbers.
+"""Cuts text files into splits at line ends, with exact line numbers.
 
 A file can be cut without decoding it if the bytes of its line ends never mean anything else
 (``readers/lines.py``). Otherwise, or if the file is compressed, a node that opens the file itself
@@ -145,8 +145,11 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
         InputEncodingError: a file that has to be cut clearly has another encoding.
     """
     size_bytes = max(1, files.size_bytes)
-    even = size_bytes // (slots * SPLITS_PER_SLOT)
-    wanted, far = _bounded(even, SPLIT_BYTES_MIN, SPLIT_BYTES_MAX), max(even, FAR_SPLIT_BYTES_MIN)
+    even_bytes = size_bytes // (slots * SPLITS_PER_SLOT)
+    local_bytes, remote_bytes = (
+        _clamp(even_bytes, SPLIT_BYTES_MIN, SPLIT_BYTES_MAX),
+        max(even_bytes, FAR_SPLIT_BYTES_MIN),
+    )
     splits: list[FileText] = []
     stamps: dict[str, FileStamp] = {}
     unread = list(files.unread)
@@ -154,10 +157,12 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
     total_bytes = 0
     for number, path in enumerate(files.paths, 1):
         try:
-            with _opened(path, files) as (file, whole, stamp):
+            with _open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = stamp
-                pieces = max(1, round(whole.end / (wanted if stamp is not None else far)))
+                pieces = max(
+                    1, round(whole.end / (local_bytes if stamp is not None else remote_bytes))
+                )
                 if pieces > 1 and (kind.is_cut or kind.is_scanned):
                     pieces = max(pieces, round(whole.end / SPLIT_BYTES_MAX))
                     processes = round(slots * whole.end / size_bytes)
@@ -165,7 +170,9 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                         processes = min(processes, whole.end // FAR_SPLIT_BYTES_MIN)
                     is_last = number == len(files.paths) and stamp is not None
                     shares = last_shares(pieces, slots) if is_last else [1] * pieces
-                    splits += _parts(whole, file, shares, numbered=numbered, processes=processes)
+                    splits += _split_file(
+                        whole, file, shares, numbered=numbered, processes=processes
+                    )
                 elif whole.end or not kind.unit:
                     splits.append(whole)
                 total_bytes += whole.end
@@ -173,12 +180,12 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
             if not files.may_leave_out or is_missing_package(error):
                 raise
             unread.append(UnreadFile(files.name_of(path), str(error)))
-    found = _combined(splits, wanted, slots)
-    return FilePlan(found, tuple(stamps.values()), total_bytes, tuple(unread))
+    combined = _combine_small_files(splits, local_bytes, slots)
+    return FilePlan(combined, tuple(stamps.values()), total_bytes, tuple(unread))
 
 
 @contextlib.contextmanager
-def _opened(
+def _open_input(
     path: str, files: FileInput
 ) -> Iterator[tuple[OpenFile | StoreFile, FileText, FileStamp | None]]:
     """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
@@ -190,7 +197,7 @@ def _opened(
             yield file, *snapshot_file(path, file, files.format)
 
 
-def _parts(
+def _split_file(
     whole: FileText,
     file: OpenFile | StoreFile,
     shares: Sequence[int],
@@ -208,33 +215,37 @@ def _parts(
         return [whole]
     if kind.is_table:
         pieces = round(sum(shares) / shares[0])
-        return _between(whole, kind.parts(file, whole, pieces), whole.format)
+        return _splits_from_starts(whole, kind.parts(file, whole, pieces), whole.format)
     try:
         first = file.read_at(0, LOOK_BYTES)
         packing = packing_of(first, path)
         if packing and packing not in QUICKLY_UNPACKED:
             return [whole]
         if packing or kind.is_scanned:
-            return _scanned_parts(whole, file, packing, processes)
+            return _split_by_scanning(whole, file, packing, processes)
         format, start, line = begin(first, whole.format, path)
         ends = line_ends(format)
         if ends.carries:
             return [whole]
-        where = file, path, size, shares
+        arguments = file, path, size, shares
         if not kind_of(format).follows_lines:
-            starts = record_starts(*where, format, start)
-        elif numbered or format.rows.kind:  # what is wrong with a row is told with its number
-            starts = line_starts(*where, ends, start)
+            starts = record_starts(*arguments, format, start)
+        elif numbered or format.rows.kind:  # an error in a row is reported with its number
+            starts = line_starts(*arguments, ends, start)
         else:
-            parts = _between(whole, [(cut, 0) for cut in line_cuts(*where, ends, start)], format)
+            parts = _splits_from_starts(
+                whole, [(cut, 0) for cut in line_cuts(*arguments, ends, start)], format
+            )
             later = (msgspec.structs.replace(part, is_numbered=False) for part in parts[1:])
             return [*parts[:1], *later]
     except OSError as error:
         raise unreadable(path, error) from error
-    return _between(whole, [(start, line + number) for start, number in starts], format)
+    return _splits_from_starts(whole, [(start, line + number) for start, number in starts], format)
 
 
-def _between(whole: FileText, starts: list[tuple[int, int]], format: TextFormat) -> list[FileText]:
+def _splits_from_starts(
+    whole: FileText, starts: list[tuple[int, int]], format: TextFormat
+) -> list[FileText]:
     next_starts = [*(start for start, _ in starts[1:]), *([whole.end] if starts else ())]
     return [
         msgspec.structs.replace(whole, start=start, end=end, first_line=number, format=format)
@@ -242,7 +253,7 @@ def _between(whole: FileText, starts: list[tuple[int, int]], format: TextFormat)
     ]
 
 
-def _scanned_parts(
+def _split_by_scanning(
     whole: FileText, file: OpenFile | StoreFile, packing: str, processes: int
 ) -> list[FileText]:
     """Cut the text in a compressed file or an array into parts of about the same length.
@@ -265,11 +276,11 @@ def _scanned_parts(
     except InputError:
         return [whole]  # the reader reports the damage, and maps the text before it
     text_bytes = len(data) * whole.end // read if data else 0
-    told_bytes = 0
+    declared_bytes = 0
     if packing == "gzip":
-        told_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
-    if text_bytes // 2 < told_bytes < text_bytes * 2:  # a single file below 4 GiB
-        text_bytes = told_bytes
+        declared_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
+    if text_bytes // 2 < declared_bytes < text_bytes * 2:  # a single file below 4 GiB
+        text_bytes = declared_bytes
     if text_bytes < parts:
         return [whole]
     cuts = [text_bytes * part // parts for part in range(parts)]
@@ -280,8 +291,10 @@ def _scanned_parts(
     ]
 
 
-def _combined(texts: list[FileText], wanted: int, slots: int) -> tuple[FileText | FileTexts, ...]:
-    """Return the splits; neighbouring whole files share one, as ``shared`` explains."""
+def _combine_small_files(
+    texts: list[FileText], split_bytes: int, slots: int
+) -> tuple[FileText | FileTexts, ...]:
+    """Return the splits; neighbouring whole files share one, as ``small_files.py`` explains."""
     sizes = [text.end - text.start for text in texts]
     run_ends: list[int] = []
     for (whole, _), run in itertools.groupby(
@@ -290,16 +303,16 @@ def _combined(texts: list[FileText], wanted: int, slots: int) -> tuple[FileText 
         length = len(list(run))
         first = len(run_ends)
         run_ends += [first + length] * length if whole else range(first + 1, first + length + 1)
-    as_one_file = round(sum(min(size, wanted) for size in sizes) / wanted)
-    stretches = shared(
+    as_one_file = round(sum(min(size, split_bytes) for size in sizes) / split_bytes)
+    groups = shared(
         sizes,
         run_ends,
-        bytes_max=wanted * 3 // 2,  # a longer file is cut
+        bytes_max=split_bytes * 3 // 2,  # a longer file is cut
         splits_min=max(as_one_file, slots * SPLITS_PER_SLOT),
     )
     return tuple(
-        FileTexts.of([texts[at] for at in stretch]) if len(stretch) > 1 else texts[stretch.start]
-        for stretch in stretches
+        FileTexts.of([texts[index] for index in group]) if len(group) > 1 else texts[group.start]
+        for group in groups
     )
 
 
@@ -312,7 +325,7 @@ def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile
         InputEncodingError: a file that has to be re-encoded is not in its encoding; the message has
             the position in the uncompressed file.
     """
-    wanted = _bounded(
+    block_bytes = _clamp(
         files.size_bytes // (slots * SPLITS_PER_SLOT), BLOCK_BYTES_MIN, BLOCK_BYTES_MAX
     )
     yield from files.unread
@@ -321,17 +334,17 @@ def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile
             if path in files.pipes:
                 stored = files.stored.get(path)
                 texts = (
-                    texts_of_pipe(path, files.format, wanted)
+                    texts_of_pipe(path, files.format, block_bytes)
                     if stored is None
-                    else texts_of_whole(stored, wanted)
+                    else texts_of_whole(stored, block_bytes)
                 )
             else:
-                with _opened(path, files) as (_, whole, _):
+                with _open_input(path, files) as (_, whole, _):
                     pass
-                texts = texts_of(whole, wanted)
+                texts = texts_of(whole, block_bytes)
             for text in texts:
                 try:
-                    yield from _blocks((text,))
+                    yield from _to_blocks((text,))
                 except InputError as error:
                     is_whole = text.path == files.name_of(path)
                     if not files.may_leave_out or is_whole or is_missing_package(error):
@@ -345,10 +358,10 @@ def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile
 
 def blocks_of(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
-    return _blocks(texts_of(split, block_bytes))
+    return _to_blocks(texts_of(split, block_bytes))
 
 
-def _blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
+def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
         kind = kind_of(format)
@@ -374,10 +387,10 @@ def lines_from_all_over(files: FileInput, places: int, bytes_max: int) -> Iterat
     total = files.size_bytes
     is_line = kind_of(files.format).unit
     for path in files.paths[:: -(-len(files.paths) // places) or 1]:
-        with _opened(path, files) as (file, whole, _):
+        with _open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = _parts(whole, file, [1] * share, numbered=False) if whole.end else []
+                parts = _split_file(whole, file, [1] * share, numbered=False) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         for part in parts:
@@ -389,5 +402,5 @@ def lines_from_all_over(files: FileInput, places: int, bytes_max: int) -> Iterat
                 yield block
 
 
-def _bounded(value: int, low: int, high: int) -> int:
+def _clamp(value: int, low: int, high: int) -> int:
     return max(low, min(value, high))

@@ -13,33 +13,34 @@ from map_reduce.files import INPUT_FORMATS, Files
 
 FLAGS_OF_INPUTS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
 
+_ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
+
 
 def files_of(
-    format: str, paths: Iterable[str], encoding: str, given: Mapping[str, str | int | None]
+    format: str, paths: Iterable[str], encoding: str, flags: Mapping[str, str | int | None]
 ) -> Files:
     """Return the input of ``map-reduce run``, by the name of its ``--input-format``.
 
     Args:
-        given: the flags in :data:`FLAGS_OF_INPUTS`, None for those that were not given.
+        flags: the flags in :data:`FLAGS_OF_INPUTS`, None for those that were not given.
 
     Raises:
         ConfigError: a flag does not belong to the format.
     """
     import inspect  # late: only commands need it
 
-    how: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-    if "separator" in how:  # a shell passes \\n as two characters
-        how["separator"] = re.sub(r"\\[nt0]", lambda sign: _ESCAPED[sign[0]], how["separator"])
-    if "header" in how:
-        how["header"] = [name.strip() for name in how["header"].split(",")]
-    if wrong := how.keys() - inspect.signature(INPUT_FORMATS[format]).parameters.keys():
-        flag = min(wrong).replace("_", "-")
+    arguments: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
+    if "separator" in arguments:  # a shell passes \\n as two characters
+        arguments["separator"] = re.sub(
+            r"\\[nt0]", lambda escape: _ESCAPED[escape[0]], arguments["separator"]
+        )
+    if "header" in arguments:
+        arguments["header"] = [name.strip() for name in arguments["header"].split(",")]
+    if unknown := arguments.keys() - inspect.signature(INPUT_FORMATS[format]).parameters.keys():
+        flag = min(unknown).replace("_", "-")
         raise ConfigError(f"--{flag} is not for --input-format {format}")
     if format == "bytes":
-        how["binary"] = True
+        arguments["binary"] = True
     if format != "parquet":
-        how["encoding"] = encoding
-    return INPUT_FORMATS[format](*paths, **how)
-
-
-_ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
+        arguments["encoding"] = encoding
+    return INPUT_FORMATS[format](*paths, **arguments)

@@ -46,24 +46,24 @@ def matches(path: str) -> list[str]:
         return matches(expanded)
     if broken := local.broken_address(path):
         raise InputMissingError(broken)
-    told = repr(shortened(redact_argument(path), 300))
+    quoted = repr(shortened(redact_argument(path), 300))
     where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
     if not glob.has_magic(path):
-        raise InputMissingError(f"no file {told}{where}")
+        raise InputMissingError(f"no file {quoted}{where}")
     links: list[str] = []
-    found = sorted(set(glob_files(path, links)))
-    for folder in map(str, Path(path).parents if not found else ()):
+    matched = sorted(set(glob_files(path, links)))
+    for folder in map(str, Path(path).parents if not matched else ()):
         if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
-            found = sorted(set(glob_files(glob.escape(folder) + path[len(folder) :], links)))
+            matched = sorted(set(glob_files(glob.escape(folder) + path[len(folder) :], links)))
             break
     notes: list[str] = []
-    files = patterns.without_temporary(path, unique_files(found), notes)
+    files = patterns.without_temporary(path, unique_files(matched), notes)
     for note in notes:
         warn(note)
     warn_of_links(path, links)
     if not files:
-        what = "only temporary files" if notes else "only directories" if found else "no file"
-        raise InputMissingError(f"the pattern {told} matches {what}{where}")
+        outcome = "only temporary files" if notes else "only directories" if matched else "no file"
+        raise InputMissingError(f"the pattern {quoted} matches {outcome}{where}")
     return files
 
 
@@ -81,9 +81,9 @@ def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
     if "**" not in parts:
         yield from glob.iglob(pattern)
         return
-    at = parts.index("**")
-    before, after = os.sep.join(parts[:at]), parts[at + 1 :]
-    if at and not before:
+    index = parts.index("**")
+    before, after = os.sep.join(parts[:index]), parts[index + 1 :]
+    if index and not before:
         before = os.sep
     for base in glob.iglob(before) if glob.has_magic(before) else [before]:
         for folder, folders, files in os.walk(base or os.curdir, onerror=_warn_of_folder):
@@ -91,12 +91,12 @@ def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
             paths = (os.path.join(folder, name) for name in folders)
             links += [path for path in paths if os.path.islink(path)]
             if len(after) <= 1:
-                yield from _named(folder, files, *(after or ["*"]))
+                yield from _filter_names(folder, files, *(after or ["*"]))
             else:
                 yield from glob_files(os.path.join(glob.escape(folder), *after), links)
 
 
-def _named(folder: str, names: Iterable[str], pattern: str) -> Iterator[str]:
+def _filter_names(folder: str, names: Iterable[str], pattern: str) -> Iterator[str]:
     """Yield matching names. As with ``*``, only a pattern that begins with a dot matches hidden
     files."""
     for name in fnmatch.filter(names, pattern or "*"):
@@ -106,21 +106,21 @@ def _named(folder: str, names: Iterable[str], pattern: str) -> Iterator[str]:
 
 def unique_files(paths: list[str]) -> list[str]:
     """Return the paths without folders, and with one path for each file."""
-    kept: dict[tuple[int, int, str], str] = {}
+    by_identity: dict[tuple[int, int, str], str] = {}
     for path in paths:
         try:
             status = os.stat(path)
         except OSError:  # the job reports it when it reads the file
-            kept[0, 0, path] = path
+            by_identity[0, 0, path] = path
             continue
         if stat.S_ISDIR(status.st_mode):
             continue
         # Hard links count as different files, because nothing tells which name is the original.
         real = os.path.realpath(path) if status.st_nlink > 1 else ""
         identity = status.st_dev, status.st_ino, real
-        if identity not in kept or os.path.realpath(path) == os.path.abspath(path):
-            kept[identity] = path
-    return sorted(kept.values())
+        if identity not in by_identity or os.path.realpath(path) == os.path.abspath(path):
+            by_identity[identity] = path
+    return sorted(by_identity.values())
 
 
 def _warn_of_folder(error: OSError) -> None:

@@ -32,7 +32,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
             with contextlib.suppress(OSError):  # local file systems have it wait for a write
                 os.lseek(file.fileno(), size - 1, os.SEEK_HOLE)
             status = os.fstat(file.fileno())
-            size = _line_end(path, file, format, size, status.st_size)
+            size = _last_complete_line(path, file, format, size, status.st_size)
             last = last_bytes(file, size)
     except OSError as error:
         raise unreadable(path, error) from error
@@ -41,16 +41,18 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
 
 
-def _line_end(path: str, file: OpenFile, format: TextFormat, size: int, grown: int) -> int:
-    """Return the end of the last complete line of a file that had ``size`` bytes and has ``grown``
+def _last_complete_line(
+    path: str, file: OpenFile, format: TextFormat, size: int, new_size: int
+) -> int:
+    """Return the end of the last complete line of a file that had ``size`` bytes and has ``new_size``
     since.
 
     If no other program writes to it, its last line is complete as it is. Others write a few
     kilobytes at a time, and so end in the middle of a line.
     """
     kind = kind_of(format)
-    is_written = grown == size and _is_written(file)
-    if not (kind.unit and kind.is_text) or kind.is_scanned or not (grown > size or is_written):
+    is_written = new_size == size and _has_other_writer(file)
+    if not (kind.unit and kind.is_text) or kind.is_scanned or not (new_size > size or is_written):
         return size
     first = file.read_at(0, LOOK_BYTES)
     if packing_of(first, path):
@@ -65,31 +67,31 @@ def _line_end(path: str, file: OpenFile, format: TextFormat, size: int, grown: i
             log.info("%s is being written: its last line is not complete, and left out", path)
         return start + end if end else size
     start = size - size % width
-    more = file.read_at(start, min(LOOK_BYTES, grown - start))
-    return start + ends.first(more) if ends.first(more) else grown
+    more = file.read_at(start, min(LOOK_BYTES, new_size - start))
+    return start + ends.first(more) if ends.first(more) else new_size
 
 
-def _is_written(file: OpenFile) -> bool:
+def _has_other_writer(file: OpenFile) -> bool:
     """Whether another process has opened the file for writing. False if that cannot be known."""
-    number = file.fileno()
+    descriptor = file.fileno()
     try:
         # The system grants this lease only if nobody can write. If somebody opens the file just
         # now, it sends the signal, which is ignored by default.
-        fcntl.fcntl(number, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(number, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        fcntl.fcntl(number, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except AttributeError:  # only Linux has leases
         return False
     except OSError as error:
-        return error.errno == errno.EAGAIN and not _is_written_here(os.fstat(number))
+        return error.errno == errno.EAGAIN and not _has_own_writer(os.fstat(descriptor))
     return False
 
 
-def _is_written_here(status: os.stat_result) -> bool:
+def _has_own_writer(status: os.stat_result) -> bool:
     """Whether this process itself has opened the file for writing, and perhaps forgotten it."""
-    for number in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # it was closed since
-            can_write = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
-            if can_write and os.path.samestat(os.fstat(number), status):
+            can_write = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
+            if can_write and os.path.samestat(os.fstat(descriptor), status):
                 return True
     return False

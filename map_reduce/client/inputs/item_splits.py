@@ -2,7 +2,7 @@
 
 The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
 ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the
-input's length is known, the chunks have equal sizes, but for the last ones (``LAST_SHARES``);
+input's length is known, the chunks have equal sizes, except for the last ones (``LAST_SHARES``);
 otherwise each has twice the items of the previous one. The cut never changes the result, only
 the time.
 
@@ -32,28 +32,14 @@ if TYPE_CHECKING:
 else:  # only for iterators
     snapshots = Late("map_reduce.client.inputs.snapshots")
 
-
-def lasting(items: Iterable[Any]) -> Iterator[Any]:
-    """Yield the same items, none of which changes later.
-
-    Raises:
-        InputTypeError: an item has changed, although the first items had not.
-        Exception: any exception that ``items`` raises.
-    """
-    source = iter(items)
-    if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
-        return source  # a list or another collection that keeps its items
-    return snapshots.watched(source)
-
-
 TASKS_PER_SLOT = 4
 """Tasks for each slot if the input's length is known and its size allows it."""
 
 FEW_CHUNKS = 8
-"""Up to so many of the smallest chunks are one task if the items are small."""
+"""Up to this many of the smallest chunks are one task if the items are small."""
 
 FEW_BYTES_MAX = 64 << 10
-"""The size of such a task, about."""
+"""The approximate size limit of such a task."""
 
 CHUNK_BYTES_TARGET = 4 << 20
 
@@ -66,6 +52,19 @@ that wait, each slot's last two splits are a half and a quarter as long as the o
 
 _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
+
+
+def lasting(items: Iterable[Any]) -> Iterator[Any]:
+    """Yield the same items, none of which changes later.
+
+    Raises:
+        InputTypeError: an item has changed, although the first items had not.
+        Exception: any exception that ``items`` raises.
+    """
+    source = iter(items)
+    if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
+        return source  # a list or another collection that keeps its items
+    return snapshots.watched(source)
 
 
 def last_shares(pieces: int, slots: int) -> list[int]:
@@ -104,8 +103,8 @@ def item_chunks(
         InputTypeError: an item does not pickle; the message has its number or key.
         Exception: any exception that the user's iterable raises.
     """
-    take = _taking(items)
-    few = FEW_CHUNKS * items_per_chunk
+    take = _batch_reader(items)
+    single_task_items = FEW_CHUNKS * items_per_chunk
     sizes = [items_per_chunk]
     if items.length is not None:
         sizes = chunk_sizes(items.length, slots, items_per_chunk)
@@ -113,10 +112,14 @@ def item_chunks(
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
     while batch := take(max(items_per_chunk, min(size, fitting))):
-        if not index and len(batch) < few and (items.length or 0) <= few:
-            batch = _with_more(batch, take, few, items.keyed)
+        if (
+            not index
+            and len(batch) < single_task_items
+            and (items.length or 0) <= single_task_items
+        ):
+            batch = _extend_if_small(batch, take, single_task_items, items.keyed)
             size = max(size, len(batch))
-        for chunk in _pickled(batch, index, items.keyed):
+        for chunk in _pickle_chunks(batch, index, items.keyed):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
@@ -124,17 +127,17 @@ def item_chunks(
         size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
 
 
-def _with_more(
-    first: Sequence[Any], take: Callable[[int], Sequence[Any]], few: int, keyed: bool
+def _extend_if_small(
+    first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
-    """Return the first items with the next ones, ``few`` in all, if they are small."""
-    if len(pickle_items(first, 0, keyed)) * few > FEW_BYTES_MAX * len(first):
+    """Return the first items with the next ones, ``single_task_items`` in all, if they are small."""
+    if len(pickle_items(first, 0, keyed)) * single_task_items > FEW_BYTES_MAX * len(first):
         return first
-    more = take(few - len(first))
+    more = take(single_task_items - len(first))
     return first.followed_by(more) if isinstance(first, FrameRows) else [*first, *more]
 
 
-def _taking(items: ItemInput) -> Callable[[int], Sequence[Any]]:
+def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     """Return a function that takes the next ``count`` records."""
     if isinstance(items.records, FrameRows):  # it is sent by columns
         rows, starts = items.records, [0]
@@ -149,12 +152,12 @@ def _taking(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     return lambda count: list(islice(source, count))
 
 
-def _pickled(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
+def _pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
     data = pickle_items(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
         return
     del data  # each half is pickled separately
     half = len(batch) // 2
-    yield from _pickled(batch[:half], first_index, keyed)
-    yield from _pickled(batch[half:], first_index + half, keyed)
+    yield from _pickle_chunks(batch[:half], first_index, keyed)
+    yield from _pickle_chunks(batch[half:], first_index + half, keyed)

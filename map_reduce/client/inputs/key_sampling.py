@@ -58,7 +58,7 @@ def sample_for_sorting(sources: Sequence[AnyInput | SampleInput]) -> tuple[Split
     Items must have been read already, through :func:`.reservoir.with_reservoir`.
     """
     splits = tuple(split for source in sources for split in _sample_source(source))
-    return _some_of(splits, INPUTS_MAX)
+    return _thin_splits(splits, INPUTS_MAX)
 
 
 def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
@@ -66,25 +66,25 @@ def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
         return picked_lines(source)
     if isinstance(source, RingInput):
         readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
-        return _some_of(tuple(readable))
+        return _thin_splits(tuple(readable))
     if isinstance(source, SampleInput):
         return picked_of_sample(source)
     if isinstance(source.records, FrameRows):
         return picked_rows(source.records)
     assert isinstance(source.records, ItemReservoir)
-    return _packed(source.records.sample())
+    return _to_split(source.records.sample())
 
 
-def _some_of(splits: tuple[Split, ...], most: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
+def _thin_splits(splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
     """Return a few splits, evenly spaced; the job reads the beginning of each."""
-    return splits[:: -(-len(splits) // most) or 1]
+    return splits[:: -(-len(splits) // count_max) or 1]
 
 
 def picked_rows(rows: FrameRows) -> tuple[InlineItems]:
     """Return some rows of a data frame."""
     every = -(-len(rows) // RECORDS_MAX) or 1
-    records = [(at, row, "", at) for at, row in rows.sample(every)]
-    return _packed(records[:: -(-pickled_size(records) // BYTES_MAX)])
+    records = [(index, row, "", index) for index, row in rows.sample(every)]
+    return _to_split(records[:: -(-pickled_size(records) // BYTES_MAX)])
 
 
 def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
@@ -96,20 +96,20 @@ def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
             records += piece.records(BYTES_MAX // PLACES)
         else:
             splits.append(piece)
-    return (*splits, *(_packed(_thinned(records)) if records else ()))
+    return (*splits, *(_to_split(_thin_records(records)) if records else ()))
 
 
 def picked_lines(files: FileInput) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are left out, because the job will report them."""
     records: list[Picked] = []
-    places, length = _places_in(files), BYTES_MAX // PLACES
+    positions, length = _count_positions(files), BYTES_MAX // PLACES
     with contextlib.suppress(InputError, OSError):
-        for block in file_splits.lines_from_all_over(files, places, length):
-            records += block.records(length)[:: places // PLACES]
-    return _packed(_thinned(records))
+        for block in file_splits.lines_from_all_over(files, positions, length):
+            records += block.records(length)[:: positions // PLACES]
+    return _to_split(_thin_records(records))
 
 
-def _places_in(files: FileInput) -> int:
+def _count_positions(files: FileInput) -> int:
     """Return from how many places to take records: one for each partition, if places are cheap.
 
     If the input is in the order of its keys, all between two places becomes one partition."""
@@ -119,11 +119,11 @@ def _places_in(files: FileInput) -> int:
     return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
 
 
-def _thinned(records: list[Picked]) -> list[Picked]:
+def _thin_records(records: list[Picked]) -> list[Picked]:
     records = records[:: -(-len(records) // RECORDS_MAX) or 1]
     return records[:: min(pickled_size(records) // BYTES_MAX, len(records) // PLACES) or 1]
 
 
-def _packed(records: list[Picked]) -> tuple[InlineItems]:
+def _to_split(records: list[Picked]) -> tuple[InlineItems]:
     random.Random(_SEED).shuffle(records)
     return (InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, True, picked=True),)

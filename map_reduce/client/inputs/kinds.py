@@ -22,7 +22,7 @@ from map_reduce.messages import (
 class ItemInput(msgspec.Struct, frozen=True):
     """Items, or (key, value) pairs if ``keyed``. ``length`` is None if unknown.
 
-    An iterator among them can be read only once. ``lasts``: no item changes after it was given.
+    An iterator among them can be read only once. ``lasts``: no item changes once it is yielded.
     """
 
     records: Iterable[Any]
@@ -47,9 +47,10 @@ class FileInput(msgspec.Struct, frozen=True):
     pipes: tuple[str, ...] = ()
     stored: Mapping[str, FileText] = MappingProxyType({})
     size_bytes: int = 0
-    """On disk, when they were found."""
+    """The size of the files on disk when they were listed."""
 
     def name_of(self, path: str) -> str:
+        """Return the name of a file for people, without the secrets of its address."""
         return self.stored[path].path if path in self.stored else path
 
 

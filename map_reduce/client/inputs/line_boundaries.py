@@ -72,7 +72,7 @@ def line_starts(
         OSError: the file cannot be read.
     """
     cuts = line_cuts(file, path, size, shares, ends, start)
-    [counts] = _counted(file, path, list(pairwise(cuts)), ends)
+    [counts] = _count_marks(file, path, list(pairwise(cuts)), ends)
     return list(zip(cuts, accumulate(counts, initial=0), strict=True))
 
 
@@ -84,34 +84,34 @@ def record_starts(
     format: TextFormat,
     start: int,
 ) -> list[tuple[int, int]]:
-    """Return the same for records of several lines: each cut moves to the beginning of a record."""
+    """Like :func:`line_starts`, for records of several lines: cuts move to a record's start."""
     kind, ends = kind_of(format), line_ends(format)
     cuts = line_cuts(file, path, size, shares, ends, start)
     sign = kind.sign(format)
-    counts = _counted(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
+    counts = _count_marks(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
     signs = counts[1] if sign else itertools.repeat(0)
 
     def read(first: int, end: int) -> bytes:
-        return b"".join(data for _, data in _read(file, path, first, end, len(ends.mark)))
+        return b"".join(data for _, data in _read_range(file, path, first, end, len(ends.mark)))
 
     starts = [(start, 0)]
     for cut, line, has_signs in zip(cuts[1:], accumulate(counts[0]), signs, strict=False):
         if cut <= starts[-1][0]:
             continue  # the previous cut has already moved past it
         before = lines_backwards(read, starts[-1][0], cut, ends) if has_signs else ()
-        size_bytes, skipped = kind.skip(_lines(file, path, cut, size, ends), format, before)
+        size_bytes, skipped = kind.skip(_read_lines(file, path, cut, size, ends), format, before)
         if cut + size_bytes >= size:
             break
         starts.append((cut + size_bytes, line + skipped))
     return starts
 
 
-def _lines(
+def _read_lines(
     file: OpenFile | StoreFile, path: str, start: int, end: int, ends: LineEnds
 ) -> Iterator[bytes]:
     """Yield lines with their ends; the first begins at ``start``."""
     rest: list[bytes] = []
-    for _, data in _read(file, path, start, end, len(ends.mark)):
+    for _, data in _read_range(file, path, start, end, len(ends.mark)):
         for line in ends.lines(data):
             rest.append(line)
             if line.endswith(ends.mark):
@@ -131,12 +131,12 @@ def line_cuts(
 ) -> list[int]:
     """Return the bytes at which the parts start, without line numbers; reads little of the file."""
     cuts = [start]
-    *befores, total = accumulate(shares)
-    for before in befores:
-        wanted = before * size // total
-        if len(cuts) > 1 and wanted <= cuts[-1]:
+    *offsets, total = accumulate(shares)
+    for offset in offsets:
+        target = offset * size // total
+        if len(cuts) > 1 and target <= cuts[-1]:
             continue  # a long line has all of this share
-        end = _end_of_line(file, path, max(cuts[-1], wanted - 1), size, ends)
+        end = _end_of_line(file, path, max(cuts[-1], target - 1), size, ends)
         if end >= size:
             break
         cuts.append(end)
@@ -148,14 +148,14 @@ def _end_of_line(
 ) -> int:
     """Return the end of the line that contains the byte at ``position``."""
     position -= position % len(ends.mark)
-    for start, data in _read(file, path, position, size, len(ends.mark)):
-        found = ends.first(data)
-        if found:
-            return start + found
+    for start, data in _read_range(file, path, position, size, len(ends.mark)):
+        offset = ends.first(data)
+        if offset:
+            return start + offset
     return size
 
 
-def _read(
+def _read_range(
     file: OpenFile | StoreFile, path: str, start: int, end: int, width: int
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the bytes from ``start`` to ``end`` in pieces with their positions, which are multiples
@@ -172,20 +172,20 @@ def _read(
         start += len(data)
 
 
-def _counted(
+def _count_marks(
     file: OpenFile | StoreFile, path: str, ranges: list[tuple[int, int]], *marks: LineEnds
 ) -> list[tuple[int, ...]]:
     """Return how often each mark is in each range, reading the file once. Raises the exceptions of
     reading."""
     stopped = threading.Event()
 
-    def count(of: tuple[int, int]) -> tuple[int, ...]:
-        found = (0,) * len(marks)
-        for _, data in _read(file, path, *of, len(marks[0].mark)):
+    def count(span: tuple[int, int]) -> tuple[int, ...]:
+        totals = (0,) * len(marks)
+        for _, data in _read_range(file, path, *span, len(marks[0].mark)):
             if stopped.is_set():
                 break
-            found = tuple(n + mark.count(data) for n, mark in zip(found, marks, strict=True))
-        return found
+            totals = tuple(n + mark.count(data) for n, mark in zip(totals, marks, strict=True))
+        return totals
 
     size_bytes = ranges[-1][1] - ranges[0][0] if ranges else 0
     threads = min(
@@ -196,14 +196,16 @@ def _counted(
 
         with ThreadPoolExecutor(threads, "count-lines") as pool:
             try:
-                return _by_mark(pool.map(count, ranges), marks)
+                return _group_by_mark(pool.map(count, ranges), marks)
             except RuntimeError as error:
                 log.info("the lines of %s are counted by one thread: %s", path, error)
             finally:  # after an error or Ctrl-C, the others end with their current piece
                 stopped.set()
         stopped.clear()
-    return _by_mark(map(count, ranges), marks)
+    return _group_by_mark(map(count, ranges), marks)
 
 
-def _by_mark(counts: Iterable[tuple[int, ...]], marks: Sequence[LineEnds]) -> list[tuple[int, ...]]:
+def _group_by_mark(
+    counts: Iterable[tuple[int, ...]], marks: Sequence[LineEnds]
+) -> list[tuple[int, ...]]:
     return [*zip(*counts, strict=True)] or [()] * len(marks)

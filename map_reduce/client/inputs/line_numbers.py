@@ -7,7 +7,7 @@ from types import FunctionType, MethodType
 
 from map_reduce.job import Job
 
-_SEE_ALL = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
+_INTROSPECTING = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
 """Names of functions that can read variables without naming them."""
 
 
@@ -25,17 +25,17 @@ def needs_numbers(job: Job, pickled: bytes) -> bool:
     Args:
         pickled: the job's functions, with everything that they use.
     """
-    function, before = job.map, 0
+    function, key_index = job.map, 0
     if isinstance(function, MethodType):
-        function, before = function.__func__, 1
+        function, key_index = function.__func__, 1
     elif type(function).__module__ == "map_reduce.maps":
-        function, before = type(function).__call__, 1
+        function, key_index = type(function).__call__, 1
     if not isinstance(function, FunctionType) or job.options.skip or _ORIGIN in pickled:
         return True
     code = function.__code__
-    if code.co_argcount <= before or not _SEE_ALL.isdisjoint(code.co_names):
+    if code.co_argcount <= key_index or not _INTROSPECTING.isdisjoint(code.co_names):
         return True
-    key = code.co_varnames[before]
+    key = code.co_varnames[key_index]
     return key in code.co_cellvars or any(
         instruction.argval == key
         or (type(instruction.argval) is tuple and key in instruction.argval)

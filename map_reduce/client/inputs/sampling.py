@@ -66,7 +66,7 @@ def sample_of(
         InputTypeError: an input is an iterator or a pipe, so the job would miss the sample.
         InputError: a file cannot be read.
     """
-    samples = [_of(source, share, slots, items_per_chunk) for source in sources]
+    samples = [_sample_source(source, share, slots, items_per_chunk) for source in sources]
     if len(samples) == 1:
         return samples[0]
     split_bytes = tuple(size for sample in samples for size in sample.split_bytes)
@@ -79,31 +79,31 @@ def sample_of(
     )
 
 
-def _of(source: AnyInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
+def _sample_source(source: AnyInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
     if isinstance(source, FileInput):
-        return _of_files(source, share, slots)
+        return _sample_files(source, share, slots)
     if isinstance(source, RingInput):
-        return _of_ring(source, share)
-    return _of_items(source, share, slots, items_per_chunk)
+        return _sample_ring(source, share)
+    return _sample_items(source, share, slots, items_per_chunk)
 
 
-def _spread(count: int, pieces: int = PIECES) -> list[int]:
+def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
     """Return up to ``pieces`` numbers from 0 … ``count`` - 1, evenly spaced."""
     pieces = min(pieces, count)
     return [count * number // pieces for number in range(pieces)]
 
 
-def _of_ring(source: RingInput, share: float) -> SampleInput:
+def _sample_ring(source: RingInput, share: float) -> SampleInput:
     splits = source.splits
     sizes = tuple(map(size_bytes_of, splits))
-    numbers = _spread(len(splits), min(PIECES, ceil(share * len(splits))))
+    numbers = _evenly_spaced(len(splits), min(PIECES, ceil(share * len(splits))))
     taken_bytes = sum(sizes[number] for number in numbers)
     scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
     text = f"{taken_bytes:,} bytes of blocks in the ring, {len(numbers)} of {len(splits)}"
     return SampleInput(tuple(splits[number] for number in numbers), sizes, scale, text)
 
 
-def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
+def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
     if source.pipes and source.pipes[0] in source.stored:
         raise InputTypeError(
             f"the server does not send parts of {source.name_of(source.pipes[0])!r}, so there is "
@@ -118,29 +118,31 @@ def _of_files(source: FileInput, share: float, slots: int) -> SampleInput:
     wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
     size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
     blocks: list[TextBlock] = []
-    read = taken = 0
-    for text in (texts[number] for number in _spread(len(texts))):
-        found = _beginning(text, size)
-        if found is None:
+    read_bytes = sample_bytes = 0
+    for text in (texts[number] for number in _evenly_spaced(len(texts))):
+        head = _read_head(text, size)
+        if head is None:
             continue
-        block, of_bytes = found
+        block, file_bytes = head
         blocks.append(block)
-        taken += len(block.data)
-        read += of_bytes
-    scale = plan.total_bytes / read if read else 1.0
-    what = f"{taken:,} bytes of {len(blocks)} files"
+        sample_bytes += len(block.data)
+        read_bytes += file_bytes
+    scale = plan.total_bytes / read_bytes if read_bytes else 1.0
+    description = f"{sample_bytes:,} bytes of {len(blocks)} files"
     kind = kinds.kind_of(source.format)
     if kind.unit:
         count = sum(
             kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
         )
-        of_text = "of text, about" if kind.is_text else "in"
-        what = f"{taken:,} bytes {of_text} {count:,} {kind.unit}s from {len(blocks)} places"
+        wording = "of text, about" if kind.is_text else "in"
+        description = (
+            f"{sample_bytes:,} bytes {wording} {count:,} {kind.unit}s from {len(blocks)} places"
+        )
     split_bytes = tuple(map(size_bytes_of, plan.splits))
-    return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), what)
+    return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
 
 
-def _beginning(split: FileText, size: int) -> tuple[TextBlock, int] | None:
+def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     """Return whole lines from the beginning of a split, and their size in the file; None if there
     are none."""
     blocks = file_splits.blocks_of(split, size)
@@ -159,7 +161,7 @@ def _beginning(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     return block, max(1, round(share * (split.end - split.start)))
 
 
-def _of_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
+def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
     records = source.records
     if isinstance(records, Iterator) or not isinstance(records, Sized):
         raise InputTypeError(
@@ -168,15 +170,15 @@ def _of_items(source: ItemInput, share: float, slots: int, items_per_chunk: int)
         )
     total = len(records)
     size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
-    starts = _spread(min(PIECES, -(-total // size)))
+    starts = _evenly_spaced(min(PIECES, -(-total // size)))
     starts = [start * total // max(1, len(starts)) for start in starts]
     pieces = []
     taken_bytes = 0
-    for first, taken in _stretches(records, starts, size):
-        taken_bytes += len(pickle_items(taken, first, source.keyed))  # the size in the job
-        pairs: Sequence[Any] = taken
+    for first, run in _read_runs(records, starts, size):
+        taken_bytes += len(pickle_items(run, first, source.keyed))  # the size in the job
+        pairs: Sequence[Any] = run
         if not source.keyed:
-            pairs = taken.sample() if isinstance(taken, FrameRows) else [*enumerate(taken, first)]
+            pairs = run.sample() if isinstance(run, FrameRows) else [*enumerate(run, first)]
         pieces.append(InlineItems(pickle_items(pairs, first, True), len(pairs), first, True))
     count = sum(piece.count for piece in pieces)
     total_bytes = round(taken_bytes * total / max(1, count))
@@ -187,18 +189,18 @@ def _of_items(source: ItemInput, share: float, slots: int, items_per_chunk: int)
     return SampleInput(tuple(pieces), split_bytes, max(1.0, total / max(1, count)), text)
 
 
-def _stretches(records: Any, starts: list[int], size: int) -> Iterator[tuple[int, Sequence[Any]]]:
+def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int, Sequence[Any]]]:
     """Yield up to ``size`` neighbouring records for each start, none of them twice."""
     ends = [*starts, len(records)][1:]
     if isinstance(records, Sequence):
         for start, end in zip(starts, ends, strict=True):
-            taken = records[start : min(end, start + size)]
-            yield start, taken if isinstance(taken, FrameRows) else list(taken)
+            run = records[start : min(end, start + size)]
+            yield start, run if isinstance(run, FrameRows) else list(run)
         return
     source = lasting(records)
     position = 0
     for start, end in zip(starts, ends, strict=True):
         length = min(end - start, size)
-        taken = list(itertools.islice(source, start - position, start - position + length))
-        position = start + len(taken)
-        yield start, taken
+        run = list(itertools.islice(source, start - position, start - position + length))
+        position = start + len(run)
+        yield start, run

@@ -38,25 +38,25 @@ def shared(
         splits_min: the fewest splits, if there are enough sizes.
     """
     if len(sizes) <= splits_min:
-        return [range(at, at + 1) for at in range(len(sizes))]
+        return [range(index, index + 1) for index in range(len(sizes))]
     ends = list(accumulate(sizes, initial=0))
 
-    def ordered(bound: int) -> int:
+    def negated_count(bound: int) -> int:
         return -len(_fill(ends, run_ends, bound))
 
     bounds = range(bytes_max + 1)
-    largest = bisect_right(bounds, -splits_min, key=ordered) - 1
-    even = bisect_left(bounds, ordered(largest), hi=largest, key=ordered)
+    largest = bisect_right(bounds, -splits_min, key=negated_count) - 1
+    even = bisect_left(bounds, negated_count(largest), hi=largest, key=negated_count)
     return _fill(ends, run_ends, even)
 
 
 def _fill(ends: Sequence[int], run_ends: Sequence[int], bytes_max: int) -> list[range]:
     """Return the fewest ranges of at most ``bytes_max``; a larger file has a range of its own."""
-    found = []
-    at = 0
-    while at < len(run_ends):
-        end = bisect_right(ends, ends[at] + bytes_max, at + 1) - 1
-        end = max(at + 1, min(end, run_ends[at], at + FILES_PER_SPLIT_MAX))
-        found.append(range(at, end))
-        at = end
-    return found
+    groups = []
+    index = 0
+    while index < len(run_ends):
+        end = bisect_right(ends, ends[index] + bytes_max, index + 1) - 1
+        end = max(index + 1, min(end, run_ends[index], index + FILES_PER_SPLIT_MAX))
+        groups.append(range(index, end))
+        index = end
+    return groups

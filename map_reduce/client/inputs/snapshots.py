@@ -1,4 +1,4 @@
-"""Copy the items of an iterator that changes them after it gave them.
+"""Copies the items of an iterator that changes them after it has yielded them.
 
 A ``for`` loop is done with an item before it asks for the next one. So
 an iterator can fill the same list again and again, clear an XML element after each step, or give
@@ -9,7 +9,7 @@ Pickling each item by itself would cost more than everything else that a client 
 iterators never change their items. So the first items decide (:func:`watched`)::
 
     first items     pickled as they come, and once more when all of them are there
-    no difference   the others are taken as they are; one in some thousand is looked at again
+    no difference   the others are taken as they are; one in a few thousand is checked again
     a difference    a copy of each item is taken as it comes
 
 Iterators inside such items are read when the item comes, and arrive as iterators.
@@ -38,12 +38,13 @@ SHARED_BYTES_MAX = 64 << 10
 copied each time, unless it is larger than this."""
 
 LOOK_EVERY = 4096
+"""The number of items between two spot checks."""
 
-_UNCHANGING = frozenset((str, bytes, int, float, complex, bool, type(None)))
+_IMMUTABLE = frozenset((str, bytes, int, float, complex, bool, type(None)))
 _REFERRED_TO = (
     *(type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.MethodType),
 )
-_NOTHING: Any = object()
+_END: Any = object()
 
 
 class _Copy(NamedTuple):
@@ -56,54 +57,54 @@ class _Copy(NamedTuple):
     def load(self) -> Any:
         return _Loader(self).load()
 
-    def is_still(self, item: Any) -> bool:
-        now = _copy_of(item)
+    def matches(self, item: Any) -> bool:
+        now = _try_copy(item)
         return now is not None and now.data == self.data
 
 
 def watched(source: Iterator[Any]) -> Iterator[Any]:
-    """See ``cutting.lasting``."""
+    """Yield the items, as copies if the iterator changes them after it has yielded them."""
     items: list[Any] = []
     copies: list[_Copy | None] = []
     size = 0
     for item in islice(source, WATCHED):
         items.append(item)
-        copies.append(copy := _copy_of(item))
+        copies.append(copy := _try_copy(item))
         size += 0 if copy is None else len(copy.data)
         if size > WATCHED_BYTES_MAX and len(items) > 1:
             break
-    if _change(items, copies):
-        yield from map(_own, items, copies)
-        yield from map(_own, source)
+    if _changes_items(items, copies):
+        yield from map(_snapshot, items, copies)
+        yield from map(_snapshot, source)
     else:
         yield from items
         del items, copies
-        yield from _trusted(source)
+        yield from _spot_check(source)
 
 
-def _change(items: list[Any], copies: list[_Copy | None]) -> bool:
+def _changes_items(items: list[Any], copies: list[_Copy | None]) -> bool:
     """Whether the iterator changes items that it gave. It had no time yet to change the last
     one."""
-    given: set[int] = set()
+    seen_ids: set[int] = set()
     for item, copy in zip(items, copies, strict=True):
         if copy is None:
             continue
-        if copy.has_iterators or (item is not items[-1] and not copy.is_still(item)):
+        if copy.has_iterators or (item is not items[-1] and not copy.matches(item)):
             return True
-        if id(item) in given and len(copy.data) <= SHARED_BYTES_MAX:
+        if id(item) in seen_ids and len(copy.data) <= SHARED_BYTES_MAX:
             return True
-        given.add(id(item))
+        seen_ids.add(id(item))
     return False
 
 
-def _trusted(source: Iterator[Any]) -> Iterator[Any]:
+def _spot_check(source: Iterator[Any]) -> Iterator[Any]:
     for item in source:
-        copy = _copy_of(item)
+        copy = _try_copy(item)
         yield item
-        following = next(source, _NOTHING)
-        if following is _NOTHING:
+        following = next(source, _END)
+        if following is _END:
             return
-        if copy is not None and not copy.is_still(item):
+        if copy is not None and not copy.matches(item):
             raise InputTypeError(
                 f"the iterator changed an item of type {type(item).__name__} after it had yielded "
                 "it; yield a new object each time, as in yield list(row)"
@@ -112,15 +113,15 @@ def _trusted(source: Iterator[Any]) -> Iterator[Any]:
         yield from islice(source, LOOK_EVERY)
 
 
-def _own(item: Any, copy: _Copy | None = None) -> Any:
+def _snapshot(item: Any, copy: _Copy | None = None) -> Any:
     """Return a copy of the item. An item that does not pickle stays, and fails when it is sent."""
-    copy = copy or _copy_of(item)
+    copy = copy or _try_copy(item)
     return item if copy is None else copy.load()
 
 
-def _copy_of(item: Any) -> _Copy | None:
+def _try_copy(item: Any) -> _Copy | None:
     """Return a copy, or None if the item needs none or does not pickle."""
-    if type(item) in _UNCHANGING:
+    if type(item) in _IMMUTABLE:
         return None
     with io.BytesIO() as file:
         pickler = _Pickler(file, pickle.HIGHEST_PROTOCOL)
@@ -151,8 +152,8 @@ class _Pickler(pickle.Pickler):
         if not is_read(type(value)):
             return NotImplemented
         self.has_iterators = True
-        given = list(value)
-        return (iter, (given,)) if hasattr(value, "__next__") else (list, (given,))
+        elements = list(value)
+        return (iter, (elements,)) if hasattr(value, "__next__") else (list, (elements,))
 
 
 class _Loader(pickle.Unpickler):

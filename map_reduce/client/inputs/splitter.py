@@ -46,8 +46,7 @@ STAMPS_PER_MESSAGE_MAX = 2_000
 
 
 class Cut(NamedTuple):
-    """The splits of an input, its size, and the nodes that can open its files (none if no
-    files)."""
+    """An input after splitting. ``readers`` are the nodes that can open its files, if any."""
 
     splits: tuple[Split, ...]
     readers: tuple[Member, ...]
@@ -55,7 +54,7 @@ class Cut(NamedTuple):
 
 
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
-    """Whether it is known before the cut that an input has work for several slots."""
+    """Whether it is known before splitting that an input has work for several slots."""
     if isinstance(source, FileInput):
         return source.size_bytes > file_splits.SPLIT_BYTES_MIN
     if isinstance(source, ItemInput):
@@ -64,7 +63,7 @@ def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> boo
 
 
 class Cutter:
-    """Cuts inputs for one job.
+    """Splits the inputs of one job.
 
     Args:
         slots: worker processes in the cluster; the size of splits depends on their number.
@@ -100,49 +99,49 @@ class Cutter:
             return reservoir.with_reservoir(source)
         if not isinstance(source, FileInput):
             return source
-        _look_at_rows(source)
+        _check_table_rows(source)
         if not source.pipes:
             return source
         self._access.expect_work()
         self._check()
-        return RingInput(self._blocks(source))
+        return RingInput(self._store_files(source))
 
     def cut(self, sources: Iterable[AnyInput | SampleInput]) -> Cut:
-        """Cut all inputs, one after another.
+        """Split all inputs, one after another.
 
         Raises InputError, ClusterError, and what ``check`` raises.
         """
-        cuts = [self._cut(source) for source in sources]
+        inputs = [self._split_source(source) for source in sources]
         return Cut(
-            tuple(split for cut in cuts for split in cut.splits),
-            next((cut.readers for cut in cuts if cut.readers), ()),
-            sum(cut.input_bytes for cut in cuts),
+            tuple(split for cut in inputs for split in cut.splits),
+            next((cut.readers for cut in inputs if cut.readers), ()),
+            sum(cut.input_bytes for cut in inputs),
         )
 
     def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
         """Store an entire input in blocks that outlive a job."""
         if isinstance(source, FileInput):
-            _look_at_rows(source)
-            return self._blocks(source, lasting=True)
+            _check_table_rows(source)
+            return self._store_files(source, lasting=True)
         return tuple(
             chunk.in_block(self._put(chunk.data), lasting=True) for chunk in self._chunks(source)
         )
 
-    def _cut(self, source: AnyInput | SampleInput) -> Cut:
+    def _split_source(self, source: AnyInput | SampleInput) -> Cut:
         if isinstance(source, FileInput):
-            return self._cut_files(source)
+            return self._split_files(source)
         if isinstance(source, RingInput):
             splits = source.splits
         elif isinstance(source, ItemInput):
-            splits = tuple(self._items(self._chunks(source)))
+            splits = tuple(self._inline_or_store(self._chunks(source)))
         else:
-            splits = tuple(self._sampled(source))
+            splits = tuple(self._split_sample(source))
         return Cut(splits, (), sum(map(size_bytes_of, splits)))
 
     def _chunks(self, source: ItemInput) -> Iterator[InlineItems]:
         return item_chunks(source, self._slots, self._access.cluster.items_per_chunk)
 
-    def _items(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
+    def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
         """Send few bytes inside the job's specification: then no block is stored, and no node is
         asked before the job is submitted."""
         small: list[InlineItems] = []
@@ -161,32 +160,32 @@ class Cutter:
         for chunk in itertools.chain(small, chunks):
             yield chunk.in_block(self._put(chunk.data))
 
-    def _sampled(self, source: SampleInput) -> Iterator[Split]:
+    def _split_sample(self, source: SampleInput) -> Iterator[Split]:
         self._check()
         for piece in source.pieces:
-            yield self._text(piece) if isinstance(piece, file_splits.TextBlock) else piece
+            yield self._store_text(piece) if isinstance(piece, file_splits.TextBlock) else piece
 
-    def _blocks(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
+    def _store_files(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
         splits: list[Split] = []
         unread: list[UnreadFile] = []
         for block in file_splits.file_blocks(files, self._slots):
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
-                splits.append(self._text(block, lasting))
-        return (*splits, *_told(unread))
+                splits.append(self._store_text(block, lasting))
+        return (*splits, *_unread_splits(unread))
 
-    def _text(self, block: TextBlock, lasting: bool = False) -> BlockText:
+    def _store_text(self, block: TextBlock, lasting: bool = False) -> BlockText:
         ref = self._put(block.data)
         return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
 
-    def _cut_files(self, files: FileInput) -> Cut:
+    def _split_files(self, files: FileInput) -> Cut:
         plan = file_splits.file_plan(files, self._slots, numbered=self._numbered)
         members = self._access.patiently(self._access.members)
         if all(self._sees(member, plan.stamps) for member in members):
-            return Cut((*plan.splits, *_told(plan.unread)), members, plan.total_bytes)
+            return Cut((*plan.splits, *_unread_splits(plan.unread)), members, plan.total_bytes)
         self._check()
-        splits = self._blocks(files)
+        splits = self._store_files(files)
         return Cut(splits, (), sum(map(size_bytes_of, splits)))
 
     def _sees(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
@@ -201,11 +200,11 @@ class Cutter:
         return True
 
 
-def _look_at_rows(files: FileInput) -> None:
+def _check_table_rows(files: FileInput) -> None:
     if files.format.rows.kind:  # not for plain lines
         table_warnings.warn_of_odd_rows(files)
 
 
-def _told(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:
+def _unread_splits(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:
     """Return the message that tells a job which files it has to leave out."""
     return (UnreadFiles(tuple(unread)),) if unread else ()

@@ -1,4 +1,4 @@
-"""Warn of rows of a table that hold no data, and of an array that is read as lines.
+"""Warns of input that looks like a table, but has rows that are not data.
 
 Tables made for people often have such rows: units below the names of columns, or totals at the end.
 They would be mapped like all others, and a sum would count its total again. No program can be
@@ -43,20 +43,20 @@ _is_total = partial(
 
 
 def warn_of_odd_rows(files: FileInput) -> None:
-    """Warn of the first such row in a table, if there is one, or of an array read as lines."""
-    look = {"csv": _odd_row, "json": _array}.get(files.format.rows.kind)
-    if look is None:
+    """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
+    check = {"csv": _check_csv_rows, "json": _check_json_array}.get(files.format.rows.kind)
+    if check is None:
         return
     for path in files.paths[:FILES_MAX]:
         if path in files.pipes or path in files.stored:
             continue
         with suppress(InputError, OSError):  # the job reads the entire file and reports the error
-            if text := look(path, files):
+            if text := check(path, files):
                 warn(text)
                 return
 
 
-def _array(path: str, files: FileInput) -> str:
+def _check_json_array(path: str, files: FileInput) -> str:
     """Return the warning about a file whose only line is an array of objects, or ""."""
     with local.open_file(path) as file:
         data = file.read_at(0, LOOK_BYTES).removeprefix(codecs.BOM_UTF8).strip()
@@ -68,8 +68,8 @@ def _array(path: str, files: FileInput) -> str:
     )
 
 
-def _odd_row(path: str, files: FileInput) -> str:
-    """Return the warning about such a row in this file, or ""."""
+def _check_csv_rows(path: str, files: FileInput) -> str:
+    """Return the warning about a row of this file that is not data, or ""."""
     status = stat_file(path)
     size = status.st_size
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
@@ -82,9 +82,9 @@ def _odd_row(path: str, files: FileInput) -> str:
     rows = [_cells(row) for _, row in numbered]
     number, columns = numbered[0][0], block.format.rows.columns
     where = f"line {number} of {path!r} (counted from 0)"
-    how = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
-    if files.format.rows.columns and _folded(rows[0]) == _folded(columns):
-        return f"{where} repeats the names of the columns; to leave it out, {how}"
+    advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
+    if files.format.rows.columns and _casefold(rows[0]) == _casefold(columns):
+        return f"{where} repeats the names of the columns; to leave it out, {advice}"
     if not files.format.rows.columns and _is_data(columns, rows[:ROWS_COMPARED]):
         return (
             f"the names of the columns in {path!r} seem to be data: "
@@ -100,11 +100,11 @@ def _odd_row(path: str, files: FileInput) -> str:
         )
     if columns and _has_units(rows[0], others):
         shown = shortened(", ".join(filter(None, rows[0])))
-        return f"{where} seems to contain units, not data: {shown!r}. To leave it out, {how}"
+        return f"{where} seems to contain units, not data: {shown!r}. To leave it out, {advice}"
     if block.packed:
         return ""
     last = rows[-1] if block.start + len(block.data) >= size else _last_row(whole, block)
-    total = next((at for at, cell in enumerate(last) if _is_total(cell.strip(" :"))), None)
+    total = next((index for index, cell in enumerate(last) if _is_total(cell.strip(" :"))), None)
     if total is None or not any(map(_is_number, last)):
         return ""
     cell = f"row[{columns[total] if columns else total!r}]"
@@ -119,11 +119,11 @@ def _cells(row: Any) -> list[str]:
     return [*row.values()] if isinstance(row, dict) else row
 
 
-def _folded(cells: Sequence[str]) -> list[str]:
+def _casefold(cells: Sequence[str]) -> list[str]:
     return [cell.strip().casefold() for cell in cells]
 
 
-def _of_numbers(rows: list[list[str]]) -> list[bool]:
+def _numeric_columns(rows: list[list[str]]) -> list[bool]:
     """For each column, whether it has numbers."""
     return [
         any(cells) and all(not cell or _is_number(cell) for cell in cells)
@@ -136,28 +136,28 @@ def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
     if not any(names) or [*names] == [str(number) for number in range(len(names))]:
         return False
     alike = [
-        not _is_year(name) and _form(name) in map(_form, cells)
+        not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
         for name, *cells in zip(names, *rows, strict=False)
         if all(map(_is_figure, filter(None, cells)))
     ]
     return bool(alike) and all(alike)
 
 
-def _form(cell: str) -> str:
+def _digit_pattern(cell: str) -> str:
     return re.sub(r"\d+", "0", cell)
 
 
 def _has_names(first: list[str], others: list[list[str]]) -> bool:
     """Whether all cells of this row are filled, and none has a number, as some others have."""
-    return all(first) and not any(map(_is_number, first)) and any(_of_numbers(others))
+    return all(first) and not any(map(_is_number, first)) and any(_numeric_columns(others))
 
 
 def _has_units(first: list[str], others: list[list[str]]) -> bool:
     """Whether this row has words in columns of numbers, and nothing else."""
-    of_numbers = _of_numbers(others)
-    words = [cell for cell, is_number in zip(first, of_numbers, strict=True) if is_number and cell]
+    numeric = _numeric_columns(others)
+    words = [cell for cell, is_number in zip(first, numeric, strict=True) if is_number and cell]
     others_empty = not any(
-        cell.strip(" -") for cell, is_number in zip(first, of_numbers, strict=True) if not is_number
+        cell.strip(" -") for cell, is_number in zip(first, numeric, strict=True) if not is_number
     )
     return others_empty and not all(map(_is_unknown, words)) and all(map(_is_unit, words))
 

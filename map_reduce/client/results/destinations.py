@@ -25,11 +25,20 @@ else:  # most results are saved in a folder
     remote = Late("map_reduce.readers.storage.remote")
     storage_hdfs = Late("map_reduce.readers.storage.hdfs")
 
+_FORMATS_BY_SUFFIX = {
+    "csv": ("csv", "csv-raw"),
+    "json": ("jsonl",),
+    "jsonl": ("jsonl",),
+    "parquet": ("parquet",),
+    "txt": ("text", "lines"),
+}
+"""The formats that the name of a file promises."""
+
 
 def place_of(
     folder: str | os.PathLike[str], options: Mapping[str, Any] | None = None
 ) -> Destination:
-    """Return the place that a user names.
+    """Return the destination that a user names.
 
     Args:
         options: for the file system of fsspec, if ``folder`` is an address.
@@ -56,20 +65,10 @@ def place_of(
     return InStore(path.rstrip("/"), encoded_options(options))
 
 
-_FORMS = {
-    "csv": ("csv", "csv-raw"),
-    "json": ("jsonl",),
-    "jsonl": ("jsonl",),
-    "parquet": ("parquet",),
-    "txt": ("text", "lines"),
-}
-"""The formats that the name of a file promises."""
-
-
 def warn_of_name(folder: str | os.PathLike[str], format: str) -> None:
     """Warn if a folder has the name of a file in another format."""
     name = os.fspath(folder).rstrip("/")
-    promised = _FORMS.get(name.rpartition(".")[2].lower(), ())
+    promised = _FORMATS_BY_SUFFIX.get(name.rpartition(".")[2].lower(), ())
     if promised and split_format(format)[0] not in promised:
         warn(
             f"{name!r} becomes a folder, and the files in it have the format {format}; for "

@@ -46,7 +46,7 @@ def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
         UserCodeError: the results do not unpickle in this process.
         ClusterError: no node that answers has the results.
     """
-    with _opened(part, access) as file:
+    with _open_part(part, access) as file:
         yield from lists_in(file, job_id, unpickle_next)
 
 
@@ -66,7 +66,7 @@ def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
 
 
 @contextlib.contextmanager
-def _opened(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
+def _open_part(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
     if part.ref is None:
         yield io.BytesIO(part.inline)
         return
@@ -80,7 +80,7 @@ def _opened(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
 
 
 def pieces_of(part: OutputPart, access: Access, job_id: str) -> Iterator[ResultPairs]:
-    """Yield the same results as (key, value) pairs. Raises as :func:`lists_of`."""
+    """Yield one task's results in batches of pairs. Raises as :func:`lists_of`."""
     for keys, values in lists_of(part, access, job_id):
         yield list(zip(keys, values, strict=True))
 
@@ -90,7 +90,7 @@ def files_of(
 ) -> Generator[tuple[BinaryIO, int], None, None]:
     """Yield each part's file, which is open until the next one, and its number of results."""
     for part in parts:
-        with _opened(part, access) as file:
+        with _open_part(part, access) as file:
             yield file, part.records
 
 

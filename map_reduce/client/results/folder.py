@@ -24,7 +24,7 @@ from map_reduce.util.lazy import Log
 log = Log(__name__)
 
 
-_OF_A_SAVE = re.compile(r"part-\d{5,}(\.\w+)+|\..+\.unfinished", re.DOTALL)
+_LEFTOVER = re.compile(r"part-\d{5,}(\.\w+)+|\..+\.unfinished", re.DOTALL)
 
 
 class InFolder:
@@ -34,45 +34,45 @@ class InFolder:
         self._path = path
         self._names: list[str] = []
         self._is_published = False
-        self._held = contextlib.ExitStack()
+        self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
         return str(self._path)
 
     def check(self) -> None:
-        """See :class:`Destination`."""
+        """Check that the folder is empty, after deleting the files of an interrupted save."""
         if self._path.is_file():
             raise is_file_error(self)
-        with self._errors():
+        with self._translating_errors():
             self._path.mkdir(parents=True, exist_ok=True)
             names = set(os.listdir(self._path))
             if NOTE in names:
-                with self._locked() as note:
-                    left = parse_manifest(note.read()) & names
-                    left |= {name for name in names if _OF_A_SAVE.fullmatch(name)}
-                    self._delete([*left, NOTE])
-            elif any(name[0] == "." and _OF_A_SAVE.fullmatch(name) for name in names):
-                self._delete(filter(_OF_A_SAVE.fullmatch, names))  # earlier releases wrote no note
-            if left := set(os.listdir(self._path)):
-                raise not_empty_error(self, min(left))
+                with self._locked_manifest() as manifest:
+                    leftovers = parse_manifest(manifest.read()) & names
+                    leftovers |= {name for name in names if _LEFTOVER.fullmatch(name)}
+                    self._delete([*leftovers, NOTE])
+            elif any(name[0] == "." and _LEFTOVER.fullmatch(name) for name in names):
+                self._delete(filter(_LEFTOVER.fullmatch, names))  # earlier releases had no manifest
+            if leftovers := set(os.listdir(self._path)):
+                raise not_empty_error(self, min(leftovers))
 
     def __enter__(self) -> InFolder:
         self.check()
-        with self._errors():
-            self._note = self._held.enter_context(self._locked())
+        with self._translating_errors():
+            self._manifest = self._cleanup.enter_context(self._locked_manifest())
         return self
 
     def __exit__(self, *error: object) -> None:
-        with self._errors(), self._held:
+        with self._translating_errors(), self._cleanup:
             if not self._is_published:
                 self._delete(self._names)
                 self._delete(self._unfinished(name).name for name in self._names)
             self._delete([NOTE])
 
     def new(self, name: str) -> Path:
-        """See :class:`Destination`."""
+        """Create a hidden file that will get this name, and return its path."""
         path = self._unfinished(name)
-        with self._errors():
+        with self._translating_errors():
             try:
                 path.touch(exist_ok=False)
             except FileExistsError:
@@ -84,13 +84,13 @@ class InFolder:
         return path
 
     def complete(self, name: str) -> None:
-        """See :class:`Destination`; there is nothing to do."""
+        """Do nothing: a local file needs no upload."""
 
     def publish(self) -> list[Path]:
-        """See :class:`Destination`."""
-        with self._errors():
-            self._note.write(json.dumps(self._names).encode())
-            self._note.flush()
+        """Write the manifest, give all files their names, and return their paths."""
+        with self._translating_errors():
+            self._manifest.write(json.dumps(self._names).encode())
+            self._manifest.flush()
             for name in self._names:
                 self._unfinished(name).rename(self._path / name)
         self._is_published = True
@@ -104,20 +104,20 @@ class InFolder:
             (self._path / name).unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[BinaryIO]:
-        """Lock the note and yield it. Raises OutputError if another program saves there."""
-        with open(self._path / NOTE, "a+b") as note:
+    def _locked_manifest(self) -> Iterator[BinaryIO]:
+        """Lock the manifest and yield it. Raises OutputError if another program saves there."""
+        with open(self._path / NOTE, "a+b") as manifest:
             try:
-                fcntl.flock(note, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise already_saving_error(self) from None
             except OSError as error:
                 log.info("%s has no file locks, like some network file systems: %s", self, error)
-            note.seek(0)
-            yield note
+            manifest.seek(0)
+            yield manifest
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

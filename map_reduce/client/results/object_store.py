@@ -43,7 +43,7 @@ PIECE_BYTES = 8 << 20
 
 
 PIECES_MAX = 9_000
-"""Of one upload; S3 allows a few more, and Google Cloud Storage has no such limit."""
+"""The most pieces of one upload. S3 allows a few more, and Google Cloud Storage has no such limit."""
 
 
 STILL_S = 5.0
@@ -56,8 +56,10 @@ class InStore:
 
     def __init__(self, address: str, options: str) -> None:
         self._address = address
-        self._shown = redact_address(address)
-        self._said = partial(remote.explained, storage=Storage(options=options), address=address)
+        self._display_name = redact_address(address)
+        self._format_error = partial(
+            remote.explained, storage=Storage(options=options), address=address
+        )
         try:
             store = remote.store_of(address, Storage(options=options))
         except InputError as error:
@@ -70,55 +72,55 @@ class InStore:
         self._committed: set[str] = set()
         self._stopped = threading.Event()
         self._is_publishing = self._is_published = False
-        self._held = contextlib.ExitStack()
+        self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
-        return self._shown
+        return self._display_name
 
     def check(self) -> None:
-        """See :class:`Destination`."""
-        with self._errors():
-            found = self._sizes()
-            if NOTE in found:
+        """Check that the place is empty, after deleting the files of an interrupted save."""
+        with self._translating_errors():
+            sizes = self._sizes()
+            if NOTE in sizes:
                 time.sleep(STILL_S)  # there is no way to ask the program that saves there
-                if self._sizes() != found:
+                if self._sizes() != sizes:
                     raise already_saving_error(self)
-                left = parse_manifest(self._files.cat_file(self._key(NOTE)))
-                self._delete([*(left & found.keys()), NOTE])
-                found = self._sizes()
-            if found:
-                raise not_empty_error(self, min(found))
+                leftovers = parse_manifest(self._files.cat_file(self._key(NOTE)))
+                self._delete([*(leftovers & sizes.keys()), NOTE])
+                sizes = self._sizes()
+            if sizes:
+                raise not_empty_error(self, min(sizes))
 
     def __enter__(self) -> InStore:
         self.check()
         folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
-        self._folder = Path(self._held.enter_context(folder))
+        self._folder = Path(self._cleanup.enter_context(folder))
         threads = futures.ThreadPoolExecutor(AT_ONCE, "map-reduce-save")
-        self._threads = self._held.enter_context(threads)
+        self._threads = self._cleanup.enter_context(threads)
         return self
 
     def __exit__(self, *error: object) -> None:
-        with self._held:
+        with self._cleanup:
             if self._is_published:
                 return
             self._stopped.set()
             self._threads.shutdown(cancel_futures=True)
             try:
                 for name, upload in self._uploads.items():
-                    made = not upload.cancelled() and upload.exception() is None
-                    if made and name not in self._committed:
+                    succeeded = not upload.cancelled() and upload.exception() is None
+                    if succeeded and name not in self._committed:
                         upload.result().discard()
                 if self._is_publishing:
                     self._delete(self._sizes().keys() & {*self._written, NOTE})
-            except Exception as failed:  # noqa: BLE001  the next save there tries again
+            except Exception as cleanup_error:  # noqa: BLE001  the next save there tries again
                 log.warning(
                     "the incomplete results in %s could not be deleted: %s",
                     self,
-                    self._said(failed),
+                    self._format_error(cleanup_error),
                 )
 
     def new(self, name: str) -> Path:
-        """See :class:`Destination`."""
+        """Create a local file that will be uploaded under this name, and return its path."""
         path = self._folder / str(len(self._written))
         path.touch()
         self._written[name] = path
@@ -126,11 +128,11 @@ class InStore:
 
     def complete(self, name: str) -> None:
         """Begin to upload the file."""
-        self._uploads[name] = self._threads.submit(self._uploaded, name)
+        self._uploads[name] = self._threads.submit(self._upload, name)
 
     def publish(self) -> list[str]:
-        """See :class:`Destination`."""
-        with self._errors():
+        """Write the manifest, commit all uploads, and return their addresses."""
+        with self._translating_errors():
             for upload in self._uploads.values():
                 upload.result()
             if self._sizes():  # since the first check
@@ -140,13 +142,13 @@ class InStore:
             for _ in self._threads.map(self._commit, self._uploads):
                 pass
             self._is_published = True
-            self._delete([NOTE, *filter(hdfs.is_unfinished, self._names())])
+            self._delete([NOTE, *filter(hdfs.is_unfinished, self._list_all())])
         return [f"{self._address}/{name}" for name in self._uploads]
 
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
 
-    def _uploaded(self, name: str) -> Any:
+    def _upload(self, name: str) -> Any:
         """Upload an entire file and return it, to be committed or discarded."""
         path = self._written[name]
         size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
@@ -155,7 +157,7 @@ class InStore:
         try:
             with open(path, "rb") as source:
                 while data := source.read(size):
-                    self._go_on()
+                    self._check_not_stopped()
                     file.write(data)
             file.close()
         except BaseException:  # also after Ctrl-C, no incomplete file may appear
@@ -166,29 +168,33 @@ class InStore:
         return file
 
     def _commit(self, name: str) -> None:
-        self._go_on()
+        self._check_not_stopped()
         self._uploads[name].result().commit()
         self._committed.add(name)
 
-    def _go_on(self) -> None:
+    def _check_not_stopped(self) -> None:
         if self._stopped.is_set():
             raise OutputError(f"saving in {self} was interrupted")
 
     def _sizes(self) -> dict[str, int]:
         """Return the sizes of the files that are there, by name."""
-        return {name: size for name, size in self._names().items() if not hdfs.is_unfinished(name)}
+        return {
+            name: size for name, size in self._list_all().items() if not hdfs.is_unfinished(name)
+        }
 
-    def _names(self) -> dict[str, int]:
-        """The same, with what killed programs have left."""
+    def _list_all(self) -> dict[str, int]:
+        """Return the sizes by name, including the unfinished files of killed programs."""
         try:
-            found = self._store.ask("ls", self._path or "/", detail=True).wait()
+            entries = self._store.ask("ls", self._path or "/", detail=True).wait()
         except FileNotFoundError as error:
             if error.__cause__ is None:
                 return {}
             raise  # the bucket does not exist
-        if any(info["name"].rstrip("/") == self._path and info["type"] == "file" for info in found):
+        if any(
+            info["name"].rstrip("/") == self._path and info["type"] == "file" for info in entries
+        ):
             raise is_file_error(self)
-        names = {info["name"].removeprefix(f"{self._path}/"): info["size"] for info in found}
+        names = {info["name"].removeprefix(f"{self._path}/"): info["size"] for info in entries}
         return {name: size for name, size in names.items() if name}  # "" is the folder itself
 
     def _delete(self, names: Iterable[str]) -> None:
@@ -196,14 +202,14 @@ class InStore:
             self._files.rm_file(self._key(name))
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         """Raise OutputError without the error of fsspec, which can contain credentials."""
         try:
             yield
         except (MapReduceError, MemoryError):
             raise
         except Exception as error:  # noqa: BLE001  each store has its own errors
-            said = self._said(error)
+            message = self._format_error(error)
         else:
             return
-        raise OutputError(f"cannot save results in {self}: {said}")
+        raise OutputError(f"cannot save results in {self}: {message}")

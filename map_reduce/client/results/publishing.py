@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from map_reduce.errors import OutputError
 
 NOTE = ".saving"
+"""The name of the manifest."""
 
 
 class Destination(Protocol):
@@ -43,24 +44,25 @@ class Destination(Protocol):
         """Give all files their names, and return their paths or addresses, in order."""
 
 
-def not_empty_error(place: Destination, name: str) -> OutputError:
+def not_empty_error(destination: Destination, name: str) -> OutputError:
     return OutputError(
-        f"{place} is not empty (there is {name}); name an empty folder, or one that does not "
+        f"{destination} is not empty (there is {name}); name an empty folder, or one that does not "
         "exist yet"
     )
 
 
-def is_file_error(place: Destination) -> OutputError:
-    return OutputError(f"{place} is a file, but results are saved in a folder; name a folder")
+def is_file_error(destination: Destination) -> OutputError:
+    return OutputError(f"{destination} is a file, but results are saved in a folder; name a folder")
 
 
-def already_saving_error(place: Destination) -> OutputError:
-    return OutputError(f"results are already being saved in {place}")
+def already_saving_error(destination: Destination) -> OutputError:
+    return OutputError(f"results are already being saved in {destination}")
 
 
-def parse_manifest(note: bytes) -> set[str]:
+def parse_manifest(manifest: bytes) -> set[str]:
+    """Return the file names in a manifest."""
     try:
-        names = json.loads(note or b"[]")
-    except ValueError:  # the note is incomplete, so no file has got its name
+        names = json.loads(manifest or b"[]")
+    except ValueError:  # the manifest is incomplete, so no file has got its name
         return set()
     return {name for name in names if isinstance(name, str) and "/" not in name}

@@ -35,10 +35,13 @@ else:  # most results are saved in a folder
 
 _SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
 
+NAME_BYTES_MAX = 180
+_UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
+
 
 def save(
     parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
+    destination: Destination,
     format: str,
     by: Callable[[Any], Any] | None = None,
 ) -> list[Any]:
@@ -53,42 +56,42 @@ def save(
     """
     form, packing = split_format(format)
     encode = _encoder(form)
-    with place:
+    with destination:
         try:
             written: Iterable[tuple[str, Path]]
             if by is None:
-                written = _by_part(parts, place, format, encode)
+                written = _write_by_part(parts, destination, format, encode)
             else:
-                written = _by_name(parts, place, format, encode, by).items()
+                written = _write_by_key(parts, destination, format, encode, by).items()
             if form == "parquet":
-                written = _in_parquet([*written])
+                written = _convert_to_parquet([*written])
             for name, path in written:
-                _pack(path, packing)
-                place.complete(name)
+                _compress(path, packing)
+                destination.complete(name)
         except OSError as error:
-            raise _unwritten(place, error) from error
-        return place.publish()
+            raise _save_error(destination, error) from error
+        return destination.publish()
 
 
-def _by_part(
+def _write_by_part(
     parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
+    destination: Destination,
     format: str,
     encode: Callable[[ResultPairs], bytes],
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is written when it is asked for."""
     for number, part in enumerate(parts):
-        name = _name_of_part(number, format)
-        path = place.new(name)
+        name = _part_name(number, format)
+        path = destination.new(name)
         with open(path, "wb") as file:
             for pairs in part:
                 file.write(encode(pairs))
         yield name, path
 
 
-def _by_name(
+def _write_by_key(
     parts: Iterable[Iterable[ResultPairs]],
-    place: Destination,
+    destination: Destination,
     format: str,
     encode: Callable[[ResultPairs], bytes],
     by: Callable[[Any], Any],
@@ -100,17 +103,17 @@ def _by_name(
             groups: dict[str, ResultPairs] = {}
             for pair in pairs:
                 groups.setdefault(str(by(pair[0])), []).append(pair)
-            for text, some in groups.items():
+            for text, group in groups.items():
                 name = f"{file_name(text)}.{_suffix(format)}"
                 if name not in paths:
-                    paths[name] = place.new(name)
+                    paths[name] = destination.new(name)
                 with open(paths[name], "ab") as file:
-                    file.write(encode(some))
+                    file.write(encode(group))
     return paths
 
 
 def save_written(
-    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
+    parts: Iterable[OutputPart], destination: Destination, format: str, access: Access
 ) -> list[Any]:
     """Fetch each part into its own file; the parts are already in this format.
 
@@ -119,55 +122,51 @@ def save_written(
         ClusterError: no node that answers has a part.
         Exception: any exception that ``parts`` raises.
     """
-    with place:
+    with destination:
         try:
-            written: Iterable[tuple[str, Path]] = _brought(parts, place, format, access)
+            written: Iterable[tuple[str, Path]] = _fetch_parts(parts, destination, format, access)
             if format == "parquet":  # each task knows only the columns of its own results
-                written = _aligned([*written])
+                written = _align_columns([*written])
             for name, _ in written:
-                place.complete(name)
+                destination.complete(name)
         except OSError as error:
-            raise _unwritten(place, error) from error
-        return place.publish()
+            raise _save_error(destination, error) from error
+        return destination.publish()
 
 
-def _brought(
-    parts: Iterable[OutputPart], place: Destination, format: str, access: Access
+def _fetch_parts(
+    parts: Iterable[OutputPart], destination: Destination, format: str, access: Access
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is fetched when it is asked for."""
     for number, part in enumerate(parts):
-        name = _name_of_part(number, format)
-        path = place.new(name)
-        _bring(part, path, access)
+        name = _part_name(number, format)
+        path = destination.new(name)
+        _fetch_part(part, path, access)
         yield name, path
 
 
-def _bring(part: OutputPart, path: Path, access: Access) -> None:
+def _fetch_part(part: OutputPart, path: Path, access: Access) -> None:
     path.write_bytes(part.inline)
     if part.ref is not None:
         own = path.stat()
         fetch_result(part.ref, path, access)
-        found = path.stat()  # it can be a hard link to a file of the node
-        if (found.st_uid, found.st_gid) != (own.st_uid, own.st_gid):
-            _make_own(path)
+        fetched = path.stat()  # it can be a hard link to a file of the node
+        if (fetched.st_uid, fetched.st_gid) != (own.st_uid, own.st_gid):
+            _take_ownership(path)
         path.chmod(own.st_mode)
 
 
-def _make_own(path: Path) -> None:
+def _take_ownership(path: Path) -> None:
     """Replace the file with a copy that belongs to this process's user, because the node's workers
     run as another user."""
-    with open(path, "rb") as made:
+    with open(path, "rb") as original:
         path.unlink()
-        with open(path, "wb") as own:
-            shutil.copyfileobj(made, own)
+        with open(path, "wb") as copy:
+            shutil.copyfileobj(original, copy)
 
 
-def _unwritten(place: Destination, error: OSError) -> OutputError:
-    return OutputError(f"cannot save results in {place}: {error.strerror or error}")
-
-
-NAME_BYTES_MAX = 180
-_UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
+def _save_error(destination: Destination, error: OSError) -> OutputError:
+    return OutputError(f"cannot save results in {destination}: {error.strerror or error}")
 
 
 def file_name(text: str) -> str:
@@ -176,7 +175,7 @@ def file_name(text: str) -> str:
     Characters that some file systems or shells refuse are written as in addresses: ``%2F``.
     """
     if len(text) > NAME_BYTES_MAX // 4 or _UNNAMABLE.search(text) or not text:
-        text = _UNNAMABLE.sub(_escaped, text) or "%"
+        text = _UNNAMABLE.sub(_escape, text) or "%"
         data = text.encode()
         if len(data) > NAME_BYTES_MAX:
             digest = blake2b(data, digest_size=8).hexdigest()
@@ -184,8 +183,8 @@ def file_name(text: str) -> str:
     return text
 
 
-def _escaped(sign: re.Match[str]) -> str:
-    return "".join(f"%{byte:02X}" for byte in sign[0].encode("utf-8", "surrogatepass"))
+def _escape(match: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in match[0].encode("utf-8", "surrogatepass"))
 
 
 def _suffix(format: str) -> str:
@@ -193,11 +192,11 @@ def _suffix(format: str) -> str:
     return ".".join(filter(None, (_SUFFIXES.get(form, form), packing)))
 
 
-def _name_of_part(number: int, format: str) -> str:
+def _part_name(number: int, format: str) -> str:
     return f"part-{number:05}.{_suffix(format)}"
 
 
-def _pack(path: Path, packing: str) -> None:
+def _compress(path: Path, packing: str) -> None:
     """Replace the file with a compressed one."""
     if not packing:
         return
@@ -213,7 +212,7 @@ def _pack(path: Path, packing: str) -> None:
         packed.unlink(missing_ok=True)
 
 
-def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+def _convert_to_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
     from map_reduce.writers.arrow import (
         table_of,  # few jobs write Parquet
         write_parquet,  # few jobs write Parquet
@@ -226,16 +225,16 @@ def _in_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
                 yield table_of([key for key, _ in pairs], [value for _, value in pairs])
 
     for _, path in written:
-        made = path.with_name(f".{path.name}.parquet.unfinished")
+        converted = path.with_name(f".{path.name}.parquet.unfinished")
         try:
-            write_parquet(made, partial(tables, path))
-            made.replace(path)
+            write_parquet(converted, partial(tables, path))
+            converted.replace(path)
         finally:
-            made.unlink(missing_ok=True)
-    return _aligned(written)
+            converted.unlink(missing_ok=True)
+    return _align_columns(written)
 
 
-def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+def _align_columns(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
     from map_reduce.writers.arrow import align
 
     align([path for _, path in written])
@@ -244,22 +243,22 @@ def _aligned(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
 
 def _encoder(form: str) -> Callable[[ResultPairs], bytes]:
     if form in ("pickle", "parquet"):  # Parquet files are made from pickles
-        return _pickled
+        return _pickle_pairs
     line = line_of(form)
     return lambda pairs: encoded([line(key, value) for key, value in pairs])
 
 
-def _pickled(pairs: ResultPairs) -> bytes:
+def _pickle_pairs(pairs: ResultPairs) -> bytes:
     try:
         return dumps(pairs)
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
-        key, value = next((pair for pair in pairs if not _pickles(pair)), pairs[0])
+        key, value = next((pair for pair in pairs if not _can_pickle(pair)), pairs[0])
         raise unfit("a pickle", key, value, f"{type(error).__name__}: {error}") from error
 
 
-def _pickles(pair: Any) -> bool:
+def _can_pickle(pair: Any) -> bool:
     try:
         dumps(pair)
     except Exception:  # noqa: BLE001  as above
