@@ -73,8 +73,8 @@ def _poll_until_accepted(
             if time.monotonic() >= deadline_s:
                 raise ClusterError(
                     f"job {birth.name} did not begin within {ACCEPT_S_MAX:g} s: no node could "
-                    f"write its record, which is stored on {_format_addresses(birth.members)}; check these "
-                    "nodes with `map-reduce ring`, then submit the job again"
+                    f"write its record, which is stored on {_format_addresses(birth.members)}; "
+                    "check these nodes with `map-reduce ring`, then submit the job again"
                 )
         waiter.pause(wait_s, POLL_S_MAX)
         wait_s = min(2 * wait_s, POLL_S_MAX)

@@ -115,8 +115,8 @@ class JobReport(msgspec.Struct, frozen=True):
         masters = f"; {self.masters} masters, attempts are the last one's"
         return (
             f"{self.name}: {self.phase} in {time_text(self.time_s)}, {self.speed_up:.2f} × one "
-            f"core ({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); {sizes}; "
-            f"{self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
+            f"core ({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); "
+            f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
             f"{masters if self.masters > 1 else ''}"
         )
 
@@ -377,7 +377,8 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
         )
     if explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
-            f"there are {explanation.slots} slots and {_format_count(explanation.splits.count, 'split')}: a compressed "
+            f"there are {explanation.slots} slots and "
+            f"{_format_count(explanation.splits.count, 'split')}: a compressed "
             "file is one split, several files are several"
         )
     return advice
@@ -394,6 +395,7 @@ def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = size_
     if sizes.count == 1:
         return f"{f'one {noun} of ' if noun else ''}{text(sizes.total)}"
     return (
-        f"{_format_count(sizes.count, noun) + ' of ' if noun else ''}{text(sizes.median)} (median), "
+        f"{_format_count(sizes.count, noun) + ' of ' if noun else ''}"
+        f"{text(sizes.median)} (median), "
         f"{text(sizes.largest)} (largest, {sizes.skew:.1f} × mean)"
     )

@@ -33,7 +33,8 @@ def missed(waiting_for: Iterable[object], answering: Collection[str]) -> str:
     """Return the nodes that a job waits for, as text.
 
     Each is named by the last address that is known. It can have moved since: if it was followed
-    there by another node, which is one of ``answering``, or by another missing one, the text says so.
+    there by another node, which is one of ``answering``, or by another missing one, the text says
+    so.
     """
     names = []
     for address, count in Counter(map(str, waiting_for)).items():

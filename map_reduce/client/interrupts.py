@@ -99,10 +99,12 @@ def _format_still_running(access: Access, running: Sequence[NamedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
     job_id = short(running[0].id)
     flags = access.flags
+    verb = "is" if len(running) == 1 else "are"
     return (
-        f"interrupted; {_format_jobs(running)} {'is' if len(running) == 1 else 'are'} still running:\n"
+        f"interrupted; {_format_jobs(running)} {verb} still running:\n"
         f"    to see progress: map-reduce status{flags}\n"
-        f'    to get results:  map-reduce fetch {job_id}{flags}, or server.attach("{job_id}").result()\n'
+        f"    to get results:  map-reduce fetch {job_id}{flags}, "
+        f'or server.attach("{job_id}").result()\n'
         f"    to cancel it:    map-reduce cancel {job_id}{flags}"
     )
 

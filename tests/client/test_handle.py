@@ -40,12 +40,12 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    monkeypatch.setattr(monitor, "time", made)
-    return made
+    fake_clock = Clock()
+    monkeypatch.setattr(monitor, "time", fake_clock)
+    return fake_clock
 
 
-def job_of(clock: Clock, replies: Iterator[Any]) -> JobHandle:
+def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     """Each reply takes so long, and is a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
     hearing = Hearing(cast(threading.Event, pauses), told=False)
@@ -73,25 +73,25 @@ def job_of(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     return job
 
 
-def test_a_master_that_dies_long_after_it_was_asked_has_not_been_silent_for_so_long(
+def test_silence_counts_from_the_failure_not_from_the_request(
     clock: Clock,
 ) -> None:
     lost = Unreachable("the node was killed")
-    job = job_of(clock, iter([(HELD_S, lost), (1.0, lost), (0.0, DONE)]))
+    job = make_job(clock, iter([(HELD_S, lost), (1.0, lost), (0.0, DONE)]))
     job.wait()
     assert job.progress.phase == "done"
 
 
-def test_silence_has_an_end(clock: Clock) -> None:
+def test_an_unreachable_job_is_reported_as_lost(clock: Clock) -> None:
     lost = Unreachable("no node answers")
-    job = job_of(clock, iter(lambda: (1.0, lost), None))
+    job = make_job(clock, iter(lambda: (1.0, lost), None))
     with pytest.raises(JobLostError, match="could not be reached"):
         job.wait()
     assert JOB_LOST_S < clock.now_s - 100.0 < JOB_LOST_S + 3.0
 
 
 def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> None:
-    job = job_of(clock, iter([(10.0, Unreachable("busy"))] * 3 + [(0.0, DONE)]))
+    job = make_job(clock, iter([(10.0, Unreachable("busy"))] * 3 + [(0.0, DONE)]))
     ask = job._monitor._poller.status
 
     def status(*parts: Any, **options: Any) -> JobStatus:
@@ -103,19 +103,19 @@ def test_nodes_that_accept_connections_get_longer_to_answer(clock: Clock) -> Non
     assert JOB_LOST_S < clock.now_s - 110.0 < CLUSTER_SILENT_S
 
 
-def test_a_waiting_client_is_told_once_which_nodes_are_missing(
+def test_a_waiting_client_warns_once_of_missing_nodes(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     waits = msgspec.structs.replace(
         DONE, progress=Progress("map"), waiting_for=(Address("gone", 9),)
     )
-    job_of(clock, iter([*[(MISSING_S_MAX, waits)] * 4, (0.0, DONE)])).wait()
+    make_job(clock, iter([*[(MISSING_S_MAX, waits)] * 4, (0.0, DONE)])).wait()
     assert len(caplog.messages) == 1
     assert "job a job waits for gone:9: most nodes with its state" in caplog.text
 
 
 def test_a_job_used_as_a_collection_points_to_its_result_method(clock: Clock) -> None:
-    job = job_of(clock, iter([(0.0, DONE)]))
+    job = make_job(clock, iter([(0.0, DONE)]))
     for use in (list, dict, iter):
         with pytest.raises(TypeError, match=r"job\.result\(\)"):
             use(job)

@@ -60,7 +60,9 @@ def test_the_slots_are_asked_for_once_for_jobs_in_a_row(monkeypatch):
         access, asked = cluster._access, []
         request = access.peers.request
         monkeypatch.setattr(
-            access.peers, "request", lambda *given: asked.append(given) or request(*given)
+            access.peers,
+            "request",
+            lambda *arguments: asked.append(arguments) or request(*arguments),
         )
         assert [access.capacity() for _ in range(3)] == [(1, access.capacity()[1])] * 3
     assert len(asked) == 1

@@ -21,13 +21,13 @@ def line(phase="map", epoch=1, waiting_for=()):
     return JobLine("job", "words", Progress(phase), epoch=epoch, waiting_for=waiting_for)
 
 
-def test_the_latest_master_is_believed():
+def test_the_latest_masters_answer_wins():
     lines = [("old:1", line("map", 1)), ("new:1", line("reduce", 2)), ("w:1", line("watched", 2))]
     for order in (lines, lines[::-1]):
         assert best_of(order) == [JobInfo("job", "words", "reduce", "new:1", 2)]
 
 
-def test_without_a_master_those_who_watch_say_for_whom_the_job_waits():
+def test_without_a_master_watchers_report_the_missing_nodes():
     lines = [("old:1", line("map", 1)), ("w:1", line("watched", 2, (GONE,)))]
     assert best_of(lines) == [
         JobInfo("job", "words", "watched", "", 2, ("gone:9",), waits_for="gone:9")
@@ -40,7 +40,7 @@ def test_a_missing_node_is_distinguished_from_the_one_now_at_its_address():
     assert moved == "2 nodes that were at gone:9 and gone:8 and the node that was at here:1"
 
 
-def test_no_time_is_told_of_a_job_that_has_no_master_to_know_it(monkeypatch):
+def test_a_job_without_a_master_shows_no_time(monkeypatch):
     status = JobStatus("job", "words", Progress("watched"), (), 0, None, None)
     source = SimpleNamespace(status=lambda tally: status)
     monkeypatch.setattr(records, "find_any_job", lambda access, beginning: "job")

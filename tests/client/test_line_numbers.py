@@ -59,11 +59,11 @@ USED = (
 
 
 @pytest.mark.parametrize("map_", UNUSED)
-def test_they_are_not_if_map_ignores_them(map_):
+def test_lines_are_not_counted_if_map_ignores_their_numbers(map_):
     assert not counted(map_)
     assert counted(map_, on_bad_record="skip:1")  # which are listed with their numbers
 
 
 @pytest.mark.parametrize("map_", USED)
-def test_they_are_if_anything_could_see_them(map_):
+def test_lines_are_counted_if_any_code_could_see_their_numbers(map_):
     assert counted(map_)

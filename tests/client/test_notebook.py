@@ -41,13 +41,13 @@ class Notebook:
 
 @pytest.fixture
 def notebook(monkeypatch: pytest.MonkeyPatch) -> Notebook:
-    made = Notebook()
+    fake_notebook = Notebook()
     ipython = SimpleNamespace(
         get_ipython=lambda: SimpleNamespace(kernel=object()),
-        display=SimpleNamespace(display=made.display),
+        display=SimpleNamespace(display=fake_notebook.display),
     )
     monkeypatch.setitem(sys.modules, "IPython", ipython)  # type: ignore[arg-type]
-    return made
+    return fake_notebook
 
 
 def tagged(number: int, line: str) -> list[tuple[str, int]]:

@@ -1,4 +1,4 @@
-"""A profile says in which of the user's functions the workers' time goes."""
+"""A profile shows how the workers' time is divided among the user's functions."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def total(key: str, values: list[int]) -> int:
     return sum(values)
 
 
-def test_time_of_its_own_and_with_what_it_calls() -> None:
+def test_own_time_and_total_time_of_functions() -> None:
     stacks = [("a;b", 2.0), ("a", 1.0), ("a;b;a", 4.0)]
     assert function_times(stacks) == (FunctionTime("a", 5.0, 7.0), FunctionTime("b", 2.0, 6.0))
 
 
-def test_a_job_tells_where_its_time_went() -> None:
+def test_a_profiled_job_reports_the_time_of_its_functions() -> None:
     with ServerInterface(slots=2, quiet=True) as server:
         options = Options(profile=True)
         job = server.startup(["1", "2", "3"], numbers, total, options=options)

@@ -40,7 +40,7 @@ def test_reduce_tasks_count_for_the_rest():
     assert (progress.tasks_done, progress.tasks_total) == (5, 6)
 
 
-def test_the_end():
+def test_a_finished_job_is_complete():
     assert of(phase="done").fraction == 1.0
     assert of(phase="failed", elapsed_s=1.0).remaining_s is None
 

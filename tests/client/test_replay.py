@@ -1,4 +1,4 @@
-"""What has failed is called once more in this process, with what it failed at."""
+"""A failed call is repeated in this process, with the same arguments."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_the_record_at_which_map_failed() -> None:
             job.replay(2)
 
 
-def test_the_command_does_it_with_functions_of_a_file(tmp_path: Path) -> None:
+def test_the_command_replays_with_stored_functions(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(
         "def numbers(number, line):\n    return [('sum', int(line))]\n"
     )

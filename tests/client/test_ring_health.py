@@ -28,8 +28,8 @@ A, B = (Member(Address("n", port), 1) for port in (1, 2))
 
 
 def node(member: Member, *problems: tuple[str, str]) -> NodeStatus:
-    told = tuple(HealthProblem(*problem) for problem in problems)
-    return NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3.11", "1", problems=told)
+    reported = tuple(HealthProblem(*problem) for problem in problems)
+    return NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3.11", "1", problems=reported)
 
 
 def place(member: Member) -> Place:
@@ -48,12 +48,14 @@ WELL = RingReport(
 )
 
 
-def found(report: RingReport, nodes: int | None = None, *, complete: bool = False) -> list[str]:
+def list_findings(
+    report: RingReport, nodes: int | None = None, *, complete: bool = False
+) -> list[str]:
     return [str(finding) for finding in findings_of(report, nodes, complete=complete)]
 
 
-def test_all_is_well() -> None:
-    assert found(WELL, complete=True) == []
+def test_a_healthy_ring_has_no_findings() -> None:
+    assert list_findings(WELL, complete=True) == []
     assert status_of([]) == 0
     assert report_text(WELL).endswith("the ring is ideal")
 
@@ -64,14 +66,14 @@ def test_a_ring_with_a_problem_is_not_called_ideal() -> None:
     assert "problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:" in text
 
 
-def test_each_word_has_its_status_and_the_lowest_counts() -> None:
+def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
     sick = {
         A: node(A, ("certificates", "end"), ("nodes", "2 of 3"), ("a word of a later version", "")),
         B: node(B, ("disk", "full"), ("copies", "few"), ("nodes", "2 of 3"), ("records", "none")),
     }
     flaws = "n:3 does not answer", "more"
     report = replace(WELL, nodes=sick, wrong=("R1: a rule",), flaws=flaws)
-    assert found(report) == [
+    assert list_findings(report) == [
         "problem with ring (status 1): n:3 does not answer, and 2 more",
         "problem with records (status 3): n:2: none",
         "problem with copies (status 4): n:2: few",
@@ -85,24 +87,28 @@ def test_each_word_has_its_status_and_the_lowest_counts() -> None:
 
 def test_the_users_number_of_nodes_overrides_the_one_that_nodes_report() -> None:
     report = replace(WELL, nodes={A: node(A, ("nodes", "2 of 3"))})
-    assert found(report, 2) == []
-    assert found(report, 4) == ["problem with nodes (status 6): 2 of 4 nodes are in the ring"]
+    assert list_findings(report, 2) == []
+    assert list_findings(report, 4) == [
+        "problem with nodes (status 6): 2 of 4 nodes are in the ring"
+    ]
 
 
 def test_missing_copies_are_a_problem_only_if_completeness_is_required() -> None:
     health = Health((ArcHealth(A, 10, 10, 4, True),), ())
     report = replace(WELL, health=health, records=RecordsHealth(3, ("a",), (), ()))
-    assert found(report) == []
+    assert list_findings(report) == []
     assert [finding.word for finding in findings_of(report, complete=True)] == ["records", "copies"]
     lost = replace(WELL, records=RecordsHealth(3, ("a",), ("a",), ()))
-    assert found(lost, complete=True) == [], "it gets no new members, however long one waits"
+    assert list_findings(lost, complete=True) == [], (
+        "it gets no new members, however long one waits"
+    )
 
 
 def watching(phase: str, *lost: Member) -> dict[Member, NodeStatus]:
     """The nodes, of which one says this of a job."""
-    line = JobLine(JOB, "", Progress(phase), waiting_for=tuple(one.address for one in lost))
-    told = {"watched": (line,)} if phase == "watched" else {"jobs": (line,)}
-    return {A: node(A), B: msgspec.structs.replace(node(B), **told)}
+    line = JobLine(JOB, "", Progress(phase), waiting_for=tuple(member.address for member in lost))
+    reported = {"watched": (line,)} if phase == "watched" else {"jobs": (line,)}
+    return {A: node(A), B: msgspec.structs.replace(node(B), **reported)}
 
 
 @pytest.mark.parametrize(
@@ -121,7 +127,9 @@ def test_jobs_that_wait_for_lost_records_are_a_problem(
 ) -> None:
     records = RecordsHealth(len(kept), (), tuple(blocked), (), frozenset(kept))
     report = replace(WELL, nodes=watching(phase, *lost), records=records)
-    assert [JOB[:8] in text and "(status 3)" in text for text in found(report)] == [True] * waits
+    assert [JOB[:8] in text and "(status 3)" in text for text in list_findings(report)] == [
+        True
+    ] * waits
 
 
 @pytest.mark.parametrize("wrong", [{"wait_s": -1.0}, {"wait_s": float("nan")}, {"nodes": 0}])

@@ -137,7 +137,9 @@ def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):
     paths = save(parts, place_of(tmp_path_factory.mktemp("saved") / "out"), "jsonl")
     for path, part in zip(paths, parts, strict=True):
         with open(path, encoding="utf-8", errors="surrogateescape", newline="\n") as file:
-            assert [tuple(json.loads(line)) for line in file] == [p for some in part for p in some]
+            assert [tuple(json.loads(line)) for line in file] == [
+                p for batch in part for p in batch
+            ]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What ``map-reduce status`` tells of a node, and whether one that was stopped has ended."""
+"""The fields of ``map-reduce status``, and the check that a stopped node has ended."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
     changed = msgspec.structs.replace(node, **{field: other(getattr(node, field))})
     for show, left_out in LEFT_OUT.items():
         now, then = (show(ClusterStatus("", (each,), ())) for each in (node, changed))
-        told = f"{show.__name__} in client/cluster/status.py does not show {field}; is that wanted?"
-        assert (now == then) == (field in left_out), told
+        message = f"{show.__name__} in cli/status.py does not show {field}; is that wanted?"
+        assert (now == then) == (field in left_out), message
 
 
 def test_a_node_answers_with_each_field() -> None:
-    [made] = [
+    [constructed] = [
         call
         for call in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(Node._about))))
         if isinstance(call, ast.Call) and ast.unparse(call.func) == "NodeStatus"
     ]
-    assert {keyword.arg for keyword in made.keywords} == {*NodeStatus.__struct_fields__}
+    assert {keyword.arg for keyword in constructed.keywords} == {*NodeStatus.__struct_fields__}
 
 
 def test_a_node_that_is_a_child_of_this_process_has_ended_once_it_is_a_zombie() -> None:

@@ -1,7 +1,4 @@
-"""The page as people have it: in Chromium, with jobs that run, fail and end, and a node that dies.
-
-``scripts/test_browser`` runs these tests; they need a Chromium on the PATH.
-"""
+"""The dashboard in Chromium, with jobs that run, fail and end, and a node that dies."""
 
 from __future__ import annotations
 
@@ -48,8 +45,8 @@ def browser() -> Iterator[Any]:
 @pytest.fixture(scope="module")
 def script() -> Iterator[ServerInterface]:
     """A program without a cluster, that serves the page."""
-    with ServerInterface(slots=2, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
 
 
 @contextmanager
@@ -80,7 +77,7 @@ def fits(page: Any) -> None:
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
 
 
-def held(number: int, path: str) -> list[tuple[str, int]]:
+def blocking_map(number: int, path: str) -> list[tuple[str, int]]:
     """Waits until somebody writes."""
     return [(Path(path).read_text(), number)]
 
@@ -96,7 +93,7 @@ def total(key: Any, values: list[Any]) -> Any:
 def test_a_job_is_watched_until_its_end(browser: Any, script: Any, tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    job = script.startup([str(pipe)], held, total, name=EVIL)
+    job = script.startup([str(pipe)], blocking_map, total, name=EVIL)
     with opened(browser, script.dashboard()) as page:
         page.get_by_role("link", name="<img").focus()
         page.keyboard.press("Enter")
@@ -140,15 +137,15 @@ def test_a_scripts_job_has_its_prints_and_its_profile(browser: Any, script: Any)
         shown.close()
 
 
-def test_a_failure_is_told_with_its_record_and_the_users_code(browser: Any, script: Any) -> None:
+def test_a_failure_is_shown_with_its_record_and_the_users_code(browser: Any, script: Any) -> None:
     job = script.startup([EVIL, EVIL[:0]], inverse, total)
     with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
         failure = page.locator(".failure")
         failure.wait_for()
-        told = failure.inner_text()
-        assert "ZeroDivisionError: division by zero" in told
-        assert "at item 1" in told
-        assert "return [(item, 1 / len(item.strip()))]" in told
+        text = failure.inner_text()
+        assert "ZeroDivisionError: division by zero" in text
+        assert "at item 1" in text
+        assert "return [(item, 1 / len(item.strip()))]" in text
         page.evaluate("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
         page.get_by_role("button", name="Copy").first.click()
         page.get_by_role("button", name="Copied").wait_for()
@@ -188,8 +185,8 @@ class ManyNodes:
     """Answers the page with a ring of nodes that do not run."""
 
     def __init__(self, count: int) -> None:
-        found = (Member(Address(f"10.0.0.{number}", 9000), 1) for number in range(count))
-        self.members = sorted(found, key=lambda member: member.identifier)
+        generated = (Member(Address(f"10.0.0.{number}", 9000), 1) for number in range(count))
+        self.members = sorted(generated, key=lambda member: member.identifier)
 
     def answer(self, question: str) -> Any:
         silent = {self.members[0]: f"{self.members[0]} does not answer"}

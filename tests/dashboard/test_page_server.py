@@ -1,4 +1,4 @@
-"""The page's link lets in its user and nobody else: over real requests to loopback."""
+"""The dashboard admits only users with its link, tested with real requests to loopback."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def ask(page: PageServer, path: str, method: str = "GET", body: str = "", **head
         connection.close()
 
 
-def session_of(page: PageServer) -> str:
+def log_in(page: PageServer) -> str:
     key = page.link().partition("#")[2]
     session: str = json.loads(ask(page, "/enter", "POST", key).text)
     return session
@@ -86,8 +86,8 @@ def test_a_link_opens_the_page_once(page: PageServer) -> None:
 
 
 def test_a_logged_in_browser_can_make_a_link_for_another_one(page: PageServer) -> None:
-    made = ask(page, "/link", "POST", **with_session(session_of(page)))
-    assert ask(page, "/enter", "POST", json.loads(made.text)).status == 200
+    link_reply = ask(page, "/link", "POST", **with_session(log_in(page)))
+    assert ask(page, "/enter", "POST", json.loads(link_reply.text)).status == 200
     assert ask(page, "/link", "POST").status == 401
 
 
@@ -97,7 +97,7 @@ def test_an_invalid_key_is_refused(page: PageServer, key: str) -> None:
 
 
 @pytest.mark.parametrize("session", ["", "0" * 43, "é"])
-def test_answers_are_for_those_who_came_by_a_link(page: PageServer, session: str) -> None:
+def test_answers_need_a_session(page: PageServer, session: str) -> None:
     reply = ask(page, "/answers/jobs", **with_session(session))
     assert reply.status == 401
     assert "onerror" not in reply.text
@@ -106,7 +106,7 @@ def test_answers_are_for_those_who_came_by_a_link(page: PageServer, session: str
 def test_a_key_is_no_session_and_a_session_no_key(page: PageServer) -> None:
     key = page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **with_session(key)).status == 401
-    assert ask(page, "/enter", "POST", session_of(page)).status == 403
+    assert ask(page, "/enter", "POST", log_in(page)).status == 403
 
 
 def test_links_and_sessions_do_not_pile_up() -> None:
@@ -140,7 +140,7 @@ def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "[::"])
 def test_other_host_names_are_refused(page: PageServer, path: str, host: str) -> None:
     """Else a domain that points to loopback could have a browser read the page."""
-    reply = ask(page, path, Host=host, **with_session(session_of(page)))
+    reply = ask(page, path, Host=host, **with_session(log_in(page)))
     assert reply.status == 403
 
 
@@ -148,7 +148,7 @@ def test_other_host_names_are_refused(page: PageServer, path: str, host: str) ->
 def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(page: PageServer, host: str) -> None:
     assert ask(page, "/", Host=host).status == 200
     origin = {"Origin": f"https://{host}"}
-    reply = ask(page, "/answers/jobs", Host=host, **origin, **with_session(session_of(page)))
+    reply = ask(page, "/answers/jobs", Host=host, **origin, **with_session(log_in(page)))
     assert reply.status == 200
 
 
@@ -167,13 +167,13 @@ def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(page: PageServer, ho
 def test_requests_that_other_sites_make_are_refused(
     page: PageServer, headers: dict[str, str]
 ) -> None:
-    session, key = session_of(page), page.link().partition("#")[2]
+    session, key = log_in(page), page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **headers, **with_session(session)).status == 403
     assert ask(page, "/enter", "POST", key, **headers).status == 403
     assert ask(page, "/enter", "POST", key).status == 200, "the key was used up"
 
 
-def test_no_site_gets_leave_to_read_or_to_frame_the_page(page: PageServer) -> None:
+def test_other_sites_cannot_read_or_frame_the_page(page: PageServer) -> None:
     reply = ask(page, "/", Origin="https://evil.example")
     assert not [name for name in reply.headers if name.lower().startswith("access-control")]
     assert "frame-ancestors 'none'" in reply.headers["Content-Security-Policy"]
@@ -186,7 +186,7 @@ def test_there_are_no_files_but_those_of_the_page(page: PageServer, path: str) -
     assert ask(page, path).status == 404
 
 
-def test_the_page_alone_tells_nothing_and_loads_nothing_from_elsewhere(page: PageServer) -> None:
+def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: PageServer) -> None:
     names = ("", "page.css", "base.js", "charts.js", "job.js", "jobs.js", "ring.js", "page.js")
     files = [ask(page, f"/{name}") for name in names]
     assert [file.status for file in files] == [200] * len(files)
@@ -200,21 +200,21 @@ def test_the_page_alone_tells_nothing_and_loads_nothing_from_elsewhere(page: Pag
 
 
 def test_users_text_arrives_as_it_is(page: PageServer) -> None:
-    reply = ask(page, "/answers/jobs", **with_session(session_of(page)))
+    reply = ask(page, "/answers/jobs", **with_session(log_in(page)))
     assert reply.headers["Content-Type"] == "application/json"
     assert reply.headers["X-Content-Type-Options"] == "nosniff"
     assert json.loads(reply.text) == {"values": {"name": TEXT}, "problem": "", "gone": False}
 
 
 def test_an_answer_that_a_page_has_is_not_sent_again(page: PageServer) -> None:
-    session = session_of(page)
+    session = log_in(page)
     tag = ask(page, "/answers/jobs", **with_session(session)).headers["ETag"]
     again = ask(page, "/answers/jobs", If_None_Match=tag, **with_session(session))
     assert (again.status, again.text) == (304, "")
 
 
-def test_a_question_that_there_is_not(page: PageServer) -> None:
-    assert ask(page, "/answers/secrets", **with_session(session_of(page))).status == 404
+def test_an_unknown_question_is_not_found(page: PageServer) -> None:
+    assert ask(page, "/answers/secrets", **with_session(log_in(page))).status == 404
 
 
 def test_fifty_pages_ask_the_cluster_once() -> None:
@@ -228,7 +228,7 @@ def test_fifty_pages_ask_the_cluster_once() -> None:
     assert jobs.asked == 1
 
 
-def test_the_more_work_an_answer_is_the_longer_it_holds() -> None:
+def test_expensive_answers_are_cached_longer() -> None:
     clock = [0.0]
 
     class SlowJobs(FakeJobs):
@@ -248,15 +248,15 @@ def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
     clock, jobs = [0.0], FakeJobs()
     answers = SharedAnswers(jobs, lambda: clock[0])
     answers.get("jobs")
-    told = []
+    responses = []
     for error in (ClusterError("no node answers"), JobLostError("forgotten"), ValueError("defect")):
         clock[0] += FRESH_S
         jobs.error = error
-        told.append(json.loads(gzip.decompress(answers.get("jobs").packed)))
-    assert [one["values"] for one in told] == [{"name": TEXT}] * 3
-    assert [one["gone"] for one in told] == [False, True, False]
-    assert told[0]["problem"] == "no node answers"
-    assert "ValueError" in told[2]["problem"]
+        responses.append(json.loads(gzip.decompress(answers.get("jobs").packed)))
+    assert [response["values"] for response in responses] == [{"name": TEXT}] * 3
+    assert [response["gone"] for response in responses] == [False, True, False]
+    assert responses[0]["problem"] == "no node answers"
+    assert "ValueError" in responses[2]["problem"]
 
 
 def test_a_port_that_is_taken_is_named(page: PageServer) -> None:
@@ -268,7 +268,7 @@ def test_a_port_that_is_taken_is_named(page: PageServer) -> None:
 def test_open_pages_see_the_end_before_the_server_goes() -> None:
     jobs = FakeJobs()
     server = PageServer(jobs)
-    session = with_session(session_of(server))
+    session = with_session(log_in(server))
     ask(server, "/answers/jobs", **session)
     closing = threading.Thread(target=server.close, args=[60.0])
     closing.start()

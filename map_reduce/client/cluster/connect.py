@@ -34,8 +34,8 @@ def open_cluster(
             raise
         raise NoNodeError(
             f"{discovered.source} names a cluster of which no node answers at "
-            f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or a new cluster on this "
-            "machine: map-reduce cluster"
+            f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or a new cluster "
+            "on this machine: map-reduce cluster"
         ) from error
 
 

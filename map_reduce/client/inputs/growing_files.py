@@ -44,8 +44,8 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 def _last_complete_line(
     path: str, file: OpenFile, format: TextFormat, size: int, new_size: int
 ) -> int:
-    """Return the end of the last complete line of a file that had ``size`` bytes and has ``new_size``
-    since.
+    """Return the end of the last complete line of a file that had ``size`` bytes and now has
+    ``new_size``.
 
     If no other program writes to it, its last line is complete as it is. Others write a few
     kilobytes at a time, and so end in the middle of a line.

@@ -130,7 +130,7 @@ def item_chunks(
 def _extend_if_small(
     first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
-    """Return the first items with the next ones, ``single_task_items`` in all, if they are small."""
+    """If the first items are small, return them with the next ones, up to the size of one task."""
     if len(pickle_items(first, 0, keyed)) * single_task_items > FEW_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))

@@ -43,7 +43,7 @@ PIECE_BYTES = 8 << 20
 
 
 PIECES_MAX = 9_000
-"""The most pieces of one upload. S3 allows a few more, and Google Cloud Storage has no such limit."""
+"""The most pieces of one upload. S3 allows a few more; Google Cloud Storage has no limit."""
 
 
 STILL_S = 5.0

@@ -1,4 +1,4 @@
-"""What the page shows of a job, from what its messages say."""
+"""The time left and the failure of a job, as the dashboard shows them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def mapping(done: int, elapsed_s: float) -> Progress:
     )
 
 
-def test_nothing_is_said_of_the_time_left_before_there_is_something_to_tell_it_by() -> None:
+def test_the_time_left_is_not_estimated_too_early() -> None:
     assert time_left(mapping(10, 5.0), []) is None
     assert time_left(mapping(500, 0.5), []) is None
     assert time_left(Progress("waiting"), []) is None
@@ -60,12 +60,12 @@ def failure(error: BaseException, advice: str = "") -> Failure:
     return Stopped(MapError, where, original=error).failure(attempt, "10.0.0.1:9000", advice)
 
 
-def test_a_failure_is_taken_apart_as_it_is_written() -> None:
+def test_a_failure_message_is_parsed_into_its_parts() -> None:
     with pytest.raises(ZeroDivisionError) as raised:
         inverse(0)
-    told = failure(raised.value, "an advice")
+    reported = failure(raised.value, "an advice")
     again = "The same has happened in attempt 1 on 10.0.0.2:9000, so it was not tried again."
-    shown = failure_of(Failure(told.kind, f"{told.message}\n{again}"))
+    shown = failure_of(Failure(reported.kind, f"{reported.message}\n{again}"))
     assert shown["what"] == "ZeroDivisionError: division by zero"
     assert shown["where"] == "in map, at line 17 of /data/a: b.txt (counted from 0): '0'"
     assert shown["on"] == "on node 10.0.0.1:9000, map task 3, attempt 1"
@@ -79,9 +79,11 @@ def test_a_failure_is_taken_apart_as_it_is_written() -> None:
     )
 
 
-def test_of_any_other_failure_all_is_shown() -> None:
+def test_any_other_failure_is_shown_in_full() -> None:
     text = "for 30 s there has been no node.\nStart one."
     shown = failure_of(Failure("NoNodeError", text))
     assert (shown["what"], shown["where"], shown["frames"]) == (text, "", [])
-    told = escaped(RecursionError("too deep"), AttemptId("0" * 64, "map", 3, 0, 1), "a:1").failure
-    assert "nested too deep" in failure_of(told)["what"]
+    reported = escaped(
+        RecursionError("too deep"), AttemptId("0" * 64, "map", 3, 0, 1), "a:1"
+    ).failure
+    assert "nested too deep" in failure_of(reported)["what"]

@@ -31,7 +31,7 @@ UNPACK = {".gz": gzip.decompress, ".bz2": bz2.decompress, ".xz": lzma.decompress
 PACK = {".txt": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}
 
 
-def lines_of(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
+def numbered_lines(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
     """The reference: numbered lines."""
     *lines, last = data.split(b"\n")
     lines = [line.removesuffix(b"\r") for line in lines]
@@ -50,7 +50,7 @@ def lines_of_plan(plan):
                 begins += len(line)
         else:
             data = UNPACK.get(Path(split.path).suffix, bytes)(data[split.start : split.end])
-            yield from lines_of(data, split.first_line)
+            yield from numbered_lines(data, split.first_line)
 
 
 def counted(split):
@@ -88,12 +88,14 @@ def test_splits_and_blocks_hold_every_line_once(contents, piece_bytes, read_byte
         for path, content in zip(paths, contents, strict=True):
             path.write_bytes(PACK[ending](content))
         files = read_input(paths)
-        expected = [line for content in contents for line in lines_of(content, 0)]
+        expected = [line for content in contents for line in numbered_lines(content, 0)]
         plan = file_plan(files, 2)
         assert list(lines_of_plan(plan)) == expected
         assert tuple(map(counted, file_plan(files, 2, numbered=False).splits)) == plan.splits
         blocks = list(file_blocks(files, 2))
-        assert [ln for block in blocks for ln in lines_of(block.data, block.first_line)] == expected
+        assert [
+            ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
+        ] == expected
         for path, content in zip(paths, contents, strict=True):
             of_file = [block for block in blocks if block.path == str(path)]
             assert b"".join(block.data for block in of_file) == content
@@ -200,8 +202,10 @@ def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
         files = read_input(Files(path, encoding="utf-7"))
         assert len(file_plan(files, 2).splits) == bool(path.stat().st_size)
         blocks = list(file_blocks(files, 2))
-        expected = lines_of(content.encode(), 0)
-        assert [ln for block in blocks for ln in lines_of(block.data, block.first_line)] == expected
+        expected = numbered_lines(content.encode(), 0)
+        assert [
+            ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
+        ] == expected
         assert {block.format.encoding for block in blocks} <= {"utf-8"}
 
 
@@ -262,7 +266,7 @@ def four_processors(monkeypatch):
     monkeypatch.setattr(line_boundaries, "processors", lambda: 4)
 
 
-def test_lines_are_counted_by_several_at_a_time(small, four_processors, tmp_path, monkeypatch):
+def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, monkeypatch):
     """All threads there may be are in it at once, or this waits for them in vain."""
     path = write(tmp_path, "a", b"line\n" * 1000)
     together = threading.Barrier(4, timeout=60)
@@ -281,7 +285,7 @@ def test_lines_are_counted_by_several_at_a_time(small, four_processors, tmp_path
 
 
 @pytest.mark.parametrize("error", [OSError(5, "Input/output error"), MemoryError()])
-def test_an_error_in_any_of_the_threads_is_one_of_all(
+def test_an_error_in_any_counting_thread_is_raised(
     small, four_processors, tmp_path, monkeypatch, error
 ):
     path = write(tmp_path, "a", b"line\n" * 1000)

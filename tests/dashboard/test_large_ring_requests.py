@@ -37,8 +37,8 @@ class ManyNodes:
     """A transport to simulated nodes, which counts requests."""
 
     def __init__(self, count: int) -> None:
-        found = (Member(Address("node", number), 1) for number in range(1, count + 1))
-        self.members = sorted(found, key=lambda member: member.identifier)
+        generated = (Member(Address("node", number), 1) for number in range(1, count + 1))
+        self.members = sorted(generated, key=lambda member: member.identifier)
         self.at = {member.address: number for number, member in enumerate(self.members)}
         self.asked: Counter[type[Message]] = Counter()
 
@@ -75,36 +75,36 @@ def nodes() -> ManyNodes:
 
 @pytest.fixture
 def access(nodes: ManyNodes) -> Iterator[Access]:
-    made = connect([nodes.members[0].address], nodes)
-    yield made
-    made.close()
+    connection = connect([nodes.members[0].address], nodes)
+    yield connection
+    connection.close()
 
 
 def test_all_views_together_ask_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Access) -> None:
-    shown = ClusterShown(access, "many nodes")
+    source = ClusterShown(access, "many nodes")
     for _ in range(3):
-        jobs, ring = shown.answer("jobs"), shown.answer("ring")
+        jobs, ring = source.answer("jobs"), source.answer("ring")
     assert jobs["nodes"] == len(ring["nodes"]) == 1000
     assert sum(node["known"] for node in ring["nodes"]) == ASKED_MAX == nodes.asked[GetNode]
     assert nodes.asked[FindSuccessor] < 100  # one walk round the ring
 
 
-def test_in_the_end_all_are_known(
+def test_all_nodes_are_known_after_enough_rounds(
     monkeypatch: pytest.MonkeyPatch, nodes: ManyNodes, access: Access
 ) -> None:
     monkeypatch.setattr(sources, "RENEW_S", 0.0)
-    shown = ClusterShown(access, "many nodes")
+    source = ClusterShown(access, "many nodes")
     for _ in range(10):
-        ring = shown.answer("ring")
+        ring = source.answer("ring")
     assert all(node["known"] for node in ring["nodes"])
     assert nodes.asked[GetNode] == 1000
 
 
 def test_prints_come_from_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Access) -> None:
-    shown = ClusterShown(access, "many nodes")
-    assert len(shown.answer(f"prints/{JOB}")["lines"]) == ASKED_MAX == nodes.asked[GetOutput]
+    source = ClusterShown(access, "many nodes")
+    assert len(source.answer(f"prints/{JOB}")["lines"]) == ASKED_MAX == nodes.asked[GetOutput]
     for _ in range(9):
-        told = shown.answer(f"prints/{JOB}")
-    texts = [text for _, _, text in told["lines"]]
+        response = source.answer(f"prints/{JOB}")
+    texts = [text for _, _, text in response["lines"]]
     assert texts == [f"node:{port}" for port in range(501, 1001)]  # the latest, in order of time
-    assert told["before"] == 500
+    assert response["before"] == 500

@@ -1,4 +1,4 @@
-"""What a client cuts, a worker reads: records are those of the whole input, however it is cut."""
+"""A worker reads all records of an input from its splits, however the client has split it."""
 
 import gzip
 import tempfile
@@ -23,7 +23,7 @@ TEXTS = st.lists(
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-32-be", "latin-1", "cp437", "utf-7"]
 
 
-def records_of(splits):
+def read_records(splits):
     """All (key, value) pairs, of (split, file with its bytes) pairs in order."""
     return [
         record
@@ -66,8 +66,8 @@ def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_pac
             else:
                 expected += numbered_lines(text)
         files = read_input(Files(*paths, encoding=encoding))
-        assert records_of((split, None) for split in file_plan(files, slots).splits) == expected
-        assert records_of(as_block_splits(files, Path(name))) == expected
+        assert read_records((split, None) for split in file_plan(files, slots).splits) == expected
+        assert read_records(as_block_splits(files, Path(name))) == expected
 
 
 def as_block_splits(files, folder):
@@ -89,4 +89,4 @@ def test_items_and_pairs(data, keyed, bytes_max):
         given_as = {str(n): item for n, item in enumerate(data)} if keyed else data
         expected = list(given_as.items()) if keyed else list(enumerate(data))
         chunks = [(chunk, None) for chunk in item_chunks(read_input(given_as), 2, 3)]
-    assert records_of(chunks) == expected
+    assert read_records(chunks) == expected

@@ -1,4 +1,4 @@
-"""What the user passes as data is told apart, and refused with advice where it is neither."""
+"""The kind of an input is recognised, and invalid inputs are refused with advice."""
 
 import collections
 import os
@@ -29,10 +29,10 @@ def folder(tmp_path, monkeypatch):
 
 
 def names(data):
-    found = read_input(data)
-    assert isinstance(found, FileInput)
-    assert all(os.path.isabs(path) for path in found.paths)
-    return [os.path.relpath(path) for path in found.paths]
+    source = read_input(data)
+    assert isinstance(source, FileInput)
+    assert all(os.path.isabs(path) for path in source.paths)
+    return [os.path.relpath(path) for path in source.paths]
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def test_a_link_is_read_under_its_own_name(folder):
 
 
 def test_files_carry_encoding_and_errors(folder):
-    found = read_input(Files("a.txt", encoding="latin-1", errors="replace"))
-    assert found.format == TextFormat("latin-1", "replace")
+    source = read_input(Files("a.txt", encoding="latin-1", errors="replace"))
+    assert source.format == TextFormat("latin-1", "replace")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_files_carry_encoding_and_errors(folder):
         (Files("a.txt", errors="lenient"), InputEncodingError, "errors='lenient'"),
     ],
 )
-def test_refused(folder, data, error, text):
+def test_invalid_inputs_are_refused(folder, data, error, text):
     (folder / "broken").symlink_to("nowhere")
     with pytest.raises(error, match=re.escape(text)) as raised:
         read_input(data)
@@ -115,13 +115,13 @@ def test_refused(folder, data, error, text):
     assert len(str(raised.value)) < 600
 
 
-def test_only_a_text_can_be_meant_to_be_mapped_itself(folder):
+def test_only_text_with_spaces_gets_the_hint_to_pass_a_list(folder):
     for data in (Files("missing.txt"), Path("missing.txt")):
         with pytest.raises(InputMissingError, match=r"no file 'missing.txt' in '[^;]*'$"):
             read_input(data)
 
 
-def test_a_status_that_cannot_be_had(folder, monkeypatch):
+def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
     def denied(path):
         raise PermissionError(13, "Permission denied", path)
 
@@ -132,11 +132,11 @@ def test_a_status_that_cannot_be_had(folder, monkeypatch):
 
 def test_a_mapping_gives_its_pairs():
     for mapping in ({"a": 1, "b": 2}, collections.ChainMap({"a": 1, "b": 2})):
-        found = read_input(mapping)
-        assert isinstance(found, ItemInput)
-        assert found.keyed
-        assert found.length == 2
-        assert sorted(found.records) == [("a", 1), ("b", 2)]
+        source = read_input(mapping)
+        assert isinstance(source, ItemInput)
+        assert source.keyed
+        assert source.length == 2
+        assert sorted(source.records) == [("a", 1), ("b", 2)]
 
 
 class OldSequence:
@@ -162,11 +162,11 @@ class OldSequence:
     ],
 )
 def test_items(data, length, items):
-    found = read_input(data)
-    assert isinstance(found, ItemInput)
-    assert not found.keyed
-    assert found.length == length
-    assert list(found.records) == items
+    source = read_input(data)
+    assert isinstance(source, ItemInput)
+    assert not source.keyed
+    assert source.length == length
+    assert list(source.records) == items
 
 
 def test_an_iterator_is_left_untouched():

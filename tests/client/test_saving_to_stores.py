@@ -43,18 +43,18 @@ def saved(s3: S3Server, parts: Any = PARTS, **how: Any) -> list[str]:
     return save(parts, place_of("s3://books/out/", s3.options), "text", **how)
 
 
-def found(s3: S3Server) -> dict[str, bytes]:
+def stored_objects(s3: S3Server) -> dict[str, bytes]:
     return {name: s3.files.cat_file(name) for name in s3.files.find("books")}
 
 
 def test_files_appear_together(s3: S3Server) -> None:
     def parts() -> Iterator[Any]:
         yield from PARTS
-        assert found(s3) == {}
+        assert stored_objects(s3) == {}
 
     addresses = saved(s3, parts())
     assert addresses == [f"s3://books/out/part-0000{number}.txt" for number in range(3)]
-    assert list(found(s3).values()) == [b"a\t1\nb\t2\n", b"", b"c\t3\n"]
+    assert list(stored_objects(s3).values()) == [b"a\t1\nb\t2\n", b"", b"c\t3\n"]
     with pytest.raises(OutputError, match=r"s3://books/out is not empty \(there is part-00000.txt"):
         saved(s3)
 
@@ -77,7 +77,7 @@ def test_a_failed_save_leaves_no_files(s3: S3Server, error: type[BaseException])
 
     with pytest.raises(error):
         saved(s3, parts())
-    assert found(s3) == {}
+    assert stored_objects(s3) == {}
     assert s3.files.list_multipart_uploads("books") == []
 
 
@@ -86,37 +86,39 @@ def test_a_failure_while_files_get_their_names_leaves_nothing(
 ) -> None:
     commit = object_store.InStore._commit
 
-    def some(bucket: object_store.InStore, name: str) -> None:
+    def commit_or_fail(bucket: object_store.InStore, name: str) -> None:
         if name.endswith("2.txt"):
             raise OSError(f"no, {SECRET}")
         commit(bucket, name)
 
-    monkeypatch.setattr(object_store.InStore, "_commit", some)
+    monkeypatch.setattr(object_store.InStore, "_commit", commit_or_fail)
     with pytest.raises(OutputError, match=r"cannot save results in s3://books/out: no, …"):
         saved(s3)
-    assert found(s3) == {}
+    assert stored_objects(s3) == {}
     assert s3.files.list_multipart_uploads("books") == []
 
 
 def test_files_left_by_a_killed_save_do_not_block_the_next_one(s3: S3Server) -> None:
     s3.put("out/.saving", json.dumps(["a.txt", "b.txt"]).encode())
     s3.put("out/a.txt", b"x")
-    assert len(saved(s3)) == len(found(s3)) == 3
+    assert len(saved(s3)) == len(stored_objects(s3)) == 3
     s3.put("out/.saving", json.dumps(["part-00000.txt"]).encode())
     s3.put("out/mine", b"x")
     with pytest.raises(OutputError, match="not empty"):
         saved(s3)
 
 
-def test_two_at_a_time(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_saves_to_one_place_are_refused(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     s3.put("out/.saving", json.dumps(["a.txt"]).encode())
     monkeypatch.setattr(saving.time, "sleep", lambda seconds: s3.put("out/a.txt", b"x"))
     with pytest.raises(OutputError, match="results are already being saved in s3://books/out"):
         saved(s3)
-    assert len(found(s3)) == 2
+    assert len(stored_objects(s3)) == 2
 
 
-def test_places_that_take_nothing(s3: S3Server, tmp_path: Path) -> None:
+def test_unusable_destinations_are_refused(s3: S3Server, tmp_path: Path) -> None:
     with pytest.raises(OutputError, match=r"cannot save results in s3://none/out: .*bucket"):
         place_of("s3://none/out", s3.options).check()
     with pytest.raises(

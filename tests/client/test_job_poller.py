@@ -50,21 +50,21 @@ class Ring:
         return self.asked
 
 
-def test_the_presumed_master_is_asked_alone_and_may_hold_its_answer() -> None:
+def test_only_the_presumed_master_is_asked_and_may_hold_its_answer() -> None:
     ring = Ring()
     source = ring.source(MASTER)
     for _ in range(2):
         assert ring.ask(source) == [(MASTER.address, HOLD_S)]
 
 
-def test_without_a_belief_the_master_is_found_first() -> None:
+def test_an_unknown_master_is_looked_up_first() -> None:
     ring = Ring()
     source = ring.source(None)
     assert ring.ask(source) == [(MASTER.address, 0.0)]
     assert ring.ask(source) == [(MASTER.address, HOLD_S)]
 
 
-def test_a_master_that_fell_silent_is_not_let_hold_anything_until_it_has_answered() -> None:
+def test_a_silent_master_gets_no_long_poll_until_it_answers_again() -> None:
     ring = Ring()
     source = ring.source(MASTER)
     ring.silent = {MASTER.address}

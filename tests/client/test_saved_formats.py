@@ -31,7 +31,7 @@ def read_csv(text: str) -> list[list[str]]:
 
 
 @given(st.lists(st.lists(st.text(alphabet="a,;\"'\r\n\t =é"), min_size=1), min_size=1))
-def test_csv_comes_back(rows: list[list[str]]) -> None:
+def test_csv_round_trips(rows: list[list[str]]) -> None:
     line = line_of("csv-raw")
     assert read_csv("".join(line(row[0], row[1:]) for row in rows)) == rows
 
@@ -51,7 +51,7 @@ def test_csv_comes_back(rows: list[list[str]]) -> None:
         "-inf",
     ],
 )
-def test_text_is_no_formula(text: str) -> None:
+def test_text_is_not_read_as_a_formula(text: str) -> None:
     [[key, value]] = read_csv(line_of("csv")(text, 1))
     assert (key, value) == (f"'{text}", "1")
     assert read_csv(line_of("csv-raw")(text, 1)) == [[text, "1"]]
@@ -135,8 +135,8 @@ ID = uuid.UUID(int=1)
 def test_values_are_what_people_expect(value: Any, as_json: Any, as_csv: str | None) -> None:
     if type(value) is dict:
         as_json = {"('a', 1)": 2, "3": 4, "2024-01-31": 5, "null": 6, "7": 8}
-    for held, expected in ((value, as_json), ([1, {"a": value}], [1, {"a": as_json}])):
-        text = line_of("jsonl")("key", held)
+    for nested, expected in ((value, as_json), ([1, {"a": value}], [1, {"a": as_json}])):
+        text = line_of("jsonl")("key", nested)
         assert json.loads(text, parse_constant=pytest.fail) == ["key", expected]
         assert text.endswith("\n")
     if as_csv is not None:
@@ -174,7 +174,7 @@ def test_an_unsupported_value_is_reported_with_its_key() -> None:
 
 @pytest.mark.parametrize("half", ["\ud83d", "nice \ud83d", "\ude00 nice"])
 @pytest.mark.parametrize("format", ["jsonl", "text", "csv", "csv-raw", "lines"])
-def test_half_an_emoji_loses_nothing(half: str, format: str) -> None:
+def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
     line = line_of(format)
     data = encoded([line("a", "first"), line("b", half), line("c", "é")]).decode()
     assert len(data.splitlines()) == 3
@@ -201,7 +201,7 @@ JSON = st.recursive(
 
 
 @given(JSON)
-def test_json_comes_back(value: Any) -> None:
+def test_json_round_trips(value: Any) -> None:
     text = json_encoder()(value)
     assert json.loads(text.encode()) == value
     assert "\n" not in text

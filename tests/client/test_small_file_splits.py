@@ -1,4 +1,4 @@
-"""Small files share splits: not too few, not too large, even; held against trying all ways."""
+"""Small files share splits that are even and of bounded size, compared with a full search."""
 
 from itertools import combinations, pairwise
 from pathlib import Path
@@ -24,7 +24,7 @@ from map_reduce.messages import (
 from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
 
-def run_ends_of(lengths):
+def make_run_ends(lengths):
     ends = []
     for length in lengths:
         ends += [len(ends) + length] * length
@@ -54,30 +54,28 @@ def longest(sizes, way):
     splits_min=st.integers(1, 10),
     files_max=st.integers(2, 5),
 )
-def test_of_all_ways_the_one_with_fewest_splits_and_the_most_even(
-    runs, bytes_max, splits_min, files_max
-):
+def test_the_grouping_has_the_fewest_and_most_even_splits(runs, bytes_max, splits_min, files_max):
     runs = runs[: 1 + (sum(map(len, runs[:2])) < 8)]
     sizes = [size for run in runs for size in run][:9]
-    run_ends = [min(end, len(sizes)) for end in run_ends_of(map(len, runs))][: len(sizes)]
+    run_ends = [min(end, len(sizes)) for end in make_run_ends(map(len, runs))][: len(sizes)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(small_files, "FILES_PER_SPLIT_MAX", files_max)
-        found = shared(sizes, run_ends, bytes_max, splits_min)
+        groups = shared(sizes, run_ends, bytes_max, splits_min)
         ways = list(all_ways(sizes, run_ends))
-    assert found in ways
-    assert longest(sizes, found) <= bytes_max
-    assert len(found) >= min(splits_min, len(sizes))
+    assert groups in ways
+    assert longest(sizes, groups) <= bytes_max
+    assert len(groups) >= min(splits_min, len(sizes))
     if len(sizes) <= splits_min:
-        assert len(found) == len(sizes)
+        assert len(groups) == len(sizes)
         return
     # The fewest for each bound: no bound gives fewer that are enough, none as few more evenly.
     fewest = {
         bound: min(len(way) for way in ways if longest(sizes, way) <= bound)
         for bound in range(bytes_max + 1)
     }
-    assert len(found) == min(count for count in fewest.values() if count >= splits_min)
-    as_few = [longest(sizes, way) for way in ways if len(way) <= len(found)]
-    assert longest(sizes, found) == min(as_few)
+    assert len(groups) == min(count for count in fewest.values() if count >= splits_min)
+    as_few = [longest(sizes, way) for way in ways if len(way) <= len(groups)]
+    assert longest(sizes, groups) == min(as_few)
 
 
 # ---------------------------------------------------------------------- plans
@@ -91,7 +89,7 @@ def write_all(folder: Path, sizes, ending=".txt"):
     return paths
 
 
-def plan_of(paths, slots):
+def make_plan(paths, slots):
     return file_plan(read_input(paths), slots).splits
 
 
@@ -99,24 +97,24 @@ def counts(splits):
     return [len(split.files) if isinstance(split, FileTexts) else 1 for split in splits]
 
 
-def test_files_that_a_slot_can_have_for_itself_are_splits_of_their_own(tmp_path):
+def test_few_files_get_one_split_each(tmp_path):
     paths = write_all(tmp_path, [10] * 8)
-    assert all(isinstance(split, FileText) for split in plan_of(paths, 2))
-    assert len(plan_of(paths, 2)) == 8
+    assert all(isinstance(split, FileText) for split in make_plan(paths, 2))
+    assert len(make_plan(paths, 2)) == 8
 
 
-def test_more_of_them_share_as_many_splits_as_the_slots_can_use(tmp_path):
+def test_many_files_share_as_many_splits_as_the_slots_can_use(tmp_path):
     paths = write_all(tmp_path, [10] * 64)
-    assert counts(plan_of(paths, 2)) == [8] * 8
-    assert counts(plan_of(paths, 1)) == [16] * 4
-    assert counts(plan_of(paths, 16)) == [1] * 64
+    assert counts(make_plan(paths, 2)) == [8] * 8
+    assert counts(make_plan(paths, 1)) == [16] * 4
+    assert counts(make_plan(paths, 16)) == [1] * 64
 
 
 def test_one_large_file_does_not_leave_the_small_ones_to_one_slot(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     paths = [*write_all(tmp_path, [10] * 40), tmp_path / "large.gz"]
     paths[-1].write_bytes(b"x" * 5000)
-    splits = plan_of(paths, 2)
+    splits = make_plan(paths, 2)
     assert isinstance(splits[-1], FileText)
     assert sorted(counts(splits[:-1])) == [4, 6, 6, 6, 6, 6, 6]
 
@@ -127,7 +125,7 @@ def test_splits_are_as_large_as_those_of_one_file_of_that_size(tmp_path, monkeyp
     small = write_all(tmp_path, [20, 50, 30] * 80)
     large = tmp_path / "large"
     large.write_bytes(b"".join(path.read_bytes() for path in small))
-    shared_by, alone = plan_of(small, 1), plan_of([large], 1)
+    shared_by, alone = make_plan(small, 1), make_plan([large], 1)
     assert len(shared_by) == len(alone) == 20
     assert max(map(size_bytes_of, shared_by)) <= 500
 
@@ -136,7 +134,7 @@ def test_parts_of_a_file_are_not_shared(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MAX", 100)
     paths = write_all(tmp_path, [5] * 5 + [250] + [5] * 5)
-    splits = plan_of(paths, 1)
+    splits = make_plan(paths, 1)
     assert counts(splits) == [5, 1, 1, 5]
     assert (splits[1].start, splits[1].end) == (0, splits[2].start)
 
@@ -144,16 +142,16 @@ def test_parts_of_a_file_are_not_shared(tmp_path, monkeypatch):
 def test_packed_files_share_splits_with_others(tmp_path):
     paths = [*write_all(tmp_path, [5] * 20), *write_all(tmp_path, [5] * 20, ".gz")]
     paths.sort()  # one of each by turns
-    splits = plan_of(paths, 1)
+    splits = make_plan(paths, 1)
     assert counts(splits) == [10] * 4
     assert [text.path for split in splits for text in split.texts()] == [*map(str, paths)]
 
 
 def test_a_split_has_no_more_files_than_an_order_can_name(tmp_path):
     paths = write_all(tmp_path, [1] * 20) * 110
-    assert max(counts(plan_of(paths, 1))) <= FILES_PER_SPLIT_MAX
-    assert sum(counts(plan_of(paths, 1))) == 2200
-    assert len(plan_of(paths, 1)) == 5 > SPLITS_PER_SLOT
+    assert max(counts(make_plan(paths, 1))) <= FILES_PER_SPLIT_MAX
+    assert sum(counts(make_plan(paths, 1))) == 2200
+    assert len(make_plan(paths, 1)) == 5 > SPLITS_PER_SLOT
 
 
 PATHS = st.lists(st.text(min_size=1, max_size=5), min_size=2, max_size=5)

@@ -32,14 +32,14 @@ def taken_items(sample):
 @given(st.integers(0, 5000), st.floats(0.001, 1))
 def test_items(count, share):
     sample = sample_of(read_inputs(list(range(0, 3 * count, 3))), share, SLOTS, PER_CHUNK)
-    taken = taken_items(sample)
-    assert all(item == 3 * index for index, item in taken)
-    assert len(set(taken)) == len(taken), "none twice"
-    assert len(taken) >= min(count, sampling.PIECE_ITEMS_MIN)
-    assert len(taken) <= max(8 * sampling.PIECE_ITEMS_MIN, share * count)
-    assert len(taken) * sample.scale == pytest.approx(count)
+    sampled = taken_items(sample)
+    assert all(item == 3 * index for index, item in sampled)
+    assert len(set(sampled)) == len(sampled), "none twice"
+    assert len(sampled) >= min(count, sampling.PIECE_ITEMS_MIN)
+    assert len(sampled) <= max(8 * sampling.PIECE_ITEMS_MIN, share * count)
+    assert len(sampled) * sample.scale == pytest.approx(count)
     if count >= 2000:
-        assert max(index for index, _ in taken) >= count * 7 // 8
+        assert max(index for index, _ in sampled) >= count * 7 // 8
 
 
 def test_mappings_and_other_containers():
@@ -75,17 +75,17 @@ def test_files(lines, ending, encoding, piece_bytes):
         assert 0 <= path.stat().st_size - sum(sample.split_bytes) <= marks
         total = 0
         for piece in sample.pieces:
-            found = piece.data.decode(piece.format.encoding, piece.format.errors).split("\n")
-            assert found.pop() == ""
-            assert found == lines[piece.first_line : piece.first_line + len(found)]
-            assert found
+            decoded = piece.data.decode(piece.format.encoding, piece.format.errors).split("\n")
+            assert decoded.pop() == ""
+            assert decoded == lines[piece.first_line : piece.first_line + len(decoded)]
+            assert decoded
             total += len(piece.data)
         assert sample.scale >= 1.0
         if lines and ending == ".txt" and encoding == "utf-8":
             assert total * sample.scale == pytest.approx(path.stat().st_size)
 
 
-def test_of_many_small_files_some_from_all_over_are_taken(tmp_path):
+def test_many_small_files_are_sampled_evenly(tmp_path):
     for number in range(80):
         (tmp_path / f"{number:02}").write_text(f"{number}\n" * 50)
     sample = sample_of(read_inputs(str(tmp_path / "*")), 0.1, SLOTS, PER_CHUNK)
@@ -98,7 +98,7 @@ def test_of_many_small_files_some_from_all_over_are_taken(tmp_path):
     assert sum(len(piece.data) for piece in sample.pieces) * sample.scale == pytest.approx(total)
 
 
-def test_a_sample_of_all_is_all():
+def test_a_share_of_one_samples_the_whole_input():
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "a")
         path.write_text("one\ntwo\nthree")
@@ -113,15 +113,15 @@ def in_ring(*sizes):
 
 @settings(max_examples=30)
 @given(st.lists(st.integers(1, 50), max_size=40), st.floats(0.001, 1))
-def test_of_what_lies_in_the_ring_whole_splits_are_taken(sizes, share):
+def test_an_input_in_the_ring_is_sampled_by_whole_splits(sizes, share):
     source = in_ring(*sizes)
     sample = sample_of([source], share, SLOTS, PER_CHUNK)
     assert set(sample.pieces) <= set(source.splits)
     assert len(set(sample.pieces)) == len(sample.pieces) <= 8
     assert len(sample.pieces) >= min(1, len(sizes))
     assert sample.split_bytes == tuple(sizes)
-    taken = sum(len(piece.data) for piece in sample.pieces)
-    assert sample.scale * taken == pytest.approx(sum(sizes))
+    sampled = sum(len(piece.data) for piece in sample.pieces)
+    assert sample.scale * sampled == pytest.approx(sum(sizes))
 
 
 def test_several_inputs_are_one_sample(tmp_path):

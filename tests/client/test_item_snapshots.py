@@ -124,8 +124,8 @@ def test_items_that_stay_as_they_are_are_not_copied():
     rows = [[number] for number in range(COUNT)]
     assert all(map(lambda a, b: a is b, lasting(iter(rows)), rows))
     large = bytearray(snapshots.SHARED_BYTES_MAX)
-    given = [*lasting((number, large) for number in range(COUNT))]
-    assert all(same is large for _, same in given)
+    yielded = [*lasting((number, large) for number in range(COUNT))]
+    assert all(same is large for _, same in yielded)
     assert all(same is large for same in lasting(itertools.repeat(large, COUNT)))
 
 

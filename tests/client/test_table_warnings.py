@@ -1,4 +1,4 @@
-"""Rows that people add for people are named, with what to write; and data is not."""
+"""Rows of a table that are not data cause a warning with advice, and data does not."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from map_reduce.job import Csv, Files, JsonLines
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
 
 
-def told(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
+def warning_for(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         source = read_input(kind(path, **how))
@@ -41,28 +41,30 @@ def told(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
         ("City,X\na,1\nb,2\n", {"header": ["city", "x"]}, "repeats the names.*skip_lines=1"),
     ],
 )  # fmt: skip
-def test_rows_for_people(tmp_path: Path, text: str, how: dict[str, Any], says: str) -> None:
+def test_rows_that_are_not_data_cause_a_warning(
+    tmp_path: Path, text: str, how: dict[str, Any], says: str
+) -> None:
     path = tmp_path / "a.csv"
     path.write_text(text)
-    assert re.search(says, told(path, **how))
+    assert re.search(says, warning_for(path, **how))
 
 
 def test_an_array_read_as_lines(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     path.write_text('[{"a": 1}, {"a": 2}]\n')
-    assert "one JSON array. To map its items, pass JsonArray" in told(path, JsonLines)
+    assert "one JSON array. To map its items, pass JsonArray" in warning_for(path, JsonLines)
     path.write_text('[{"a": 1}]\n[{"a": 2}]\n')
-    assert told(path, JsonLines) == ""
+    assert warning_for(path, JsonLines) == ""
 
 
 def test_the_advice_leaves_them_out(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text(f"city,amount,days\n,EUR,\n{ROWS}")
-    advice = re.search(r"header=(\[.*\]), skip_lines=(\d)", told(path))
+    advice = re.search(r"header=(\[.*\]), skip_lines=(\d)", warning_for(path))
     assert advice
     how = {"header": ["city", "amount", "days"], "skip_lines": int(advice[2])}
     assert advice[1] == str(how["header"])
-    assert told(path, **how) == ""
+    assert warning_for(path, **how) == ""
     [split] = file_plan(read_input(Csv(path, **how)), 1).splits  # type: ignore[arg-type]
     [batch] = batches_of(split, None)
     assert batch.values[0] == {"city": "Rome", "amount": "12.50", "days": "3"}
@@ -73,9 +75,9 @@ def test_the_last_row_of_a_large_table(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "a.csv"
     text = "city,amount,days\n" + ROWS * (LOOK_BYTES // len(ROWS) * 20)
     path.write_text(text, encoding=encoding)
-    assert told(path) == ""
+    assert warning_for(path) == ""
     path.write_text(f"{text}Total,1,2\n", encoding=encoding)
-    assert "'Total, 1, 2'" in told(path)
+    assert "'Total, 1, 2'" in warning_for(path)
 
 
 @pytest.mark.parametrize(
@@ -98,4 +100,4 @@ def test_the_last_row_of_a_large_table(tmp_path: Path, encoding: str) -> None:
 def test_data_is_left_alone(tmp_path: Path, text: str) -> None:
     path = tmp_path / "a.csv"
     path.write_text(text)
-    assert told(path) == ""
+    assert warning_for(path) == ""

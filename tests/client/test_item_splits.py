@@ -13,7 +13,7 @@ from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.errors import InputTypeError
 
 
-def records_of(chunks):
+def read_records(chunks):
     """The (key, value) records that a worker makes of the chunks."""
     for chunk in chunks:
         loaded = pickle.loads(chunk.data)
@@ -33,7 +33,7 @@ def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, byt
         patch.setattr(item_splits, "CHUNK_BYTES_MAX", bytes_max)
         patch.setattr(item_splits, "CHUNK_BYTES_TARGET", bytes_max // 2)
         chunks = list(item_chunks(read_input(data if known else iter(data)), slots, per_chunk))
-    assert list(records_of(chunks)) == list(enumerate(data))
+    assert list(read_records(chunks)) == list(enumerate(data))
     assert all(len(chunk.data) <= bytes_max or chunk.count == 1 for chunk in chunks)
     if bytes_max == 64 << 20:
         assert all(chunk.count >= per_chunk for chunk in chunks[:-1])
@@ -42,7 +42,7 @@ def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, byt
 @given(st.dictionaries(st.one_of(st.text(), st.integers()), st.integers()))
 def test_pairs_of_a_mapping(mapping):
     chunks = list(item_chunks(read_input(mapping), 2, 3))
-    assert list(records_of(chunks)) == list(mapping.items())
+    assert list(read_records(chunks)) == list(mapping.items())
 
 
 def counts(data, slots=2, per_chunk=16):
@@ -97,7 +97,7 @@ def test_chunks_of_large_items_stay_near_the_target_and_under_the_bound(monkeypa
         assert max(len(chunk.data) for chunk in chunks) <= 10_000
 
 
-def test_a_length_that_is_not_true_loses_nothing():
+def test_a_wrong_length_loses_no_items():
     class Liar:
         def __len__(self):
             return 20
@@ -106,14 +106,14 @@ def test_a_length_that_is_not_true_loses_nothing():
             return iter(range(100))
 
     chunks = item_chunks(read_input(Liar()), 2, 16)
-    assert [item for _, item in records_of(chunks)] == list(range(100))
+    assert [item for _, item in read_records(chunks)] == list(range(100))
 
 
 def test_an_iterator_is_read_only_as_far_as_asked():
     source = itertools.count()
     chunks = item_chunks(read_input(source), 2, 16)
-    taken = next(chunks).count + next(chunks).count
-    assert next(source) == taken
+    consumed = next(chunks).count + next(chunks).count
+    assert next(source) == consumed
 
 
 def test_an_exception_of_the_iterable_comes_through():

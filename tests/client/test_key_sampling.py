@@ -1,4 +1,4 @@
-"""The records by which a job that sorts is cut are from all over its input."""
+"""The sample for the key ranges of a sorting job comes from all parts of its input."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def picked(data):
     if hasattr(source, "records"):
         source = with_reservoir(source)
     read = list(source.records) if hasattr(source, "records") else None
-    [taken] = sample_for_sorting([source])
-    records = unpickle(taken.data)
+    [sampled] = sample_for_sorting([source])
+    records = unpickle(sampled.data)
     pairs = [(key, value) for key, value, _, _ in records]
-    assert taken.count == len(pairs)
-    assert taken.picked
+    assert sampled.count == len(pairs)
+    assert sampled.picked
     return read, pairs
 
 
@@ -131,12 +131,12 @@ def test_picking_skips_unreadable_and_empty_files(tmp_path):
     assert picked([tmp_path / "a.gz", tmp_path / "empty.txt"])[1] == []
 
 
-def test_of_what_lies_in_the_ring_a_few_splits(tmp_path):
+def test_a_few_splits_of_an_input_in_the_ring_are_sampled(tmp_path):
     splits = tuple(PartItems(b"", None, number) for number in range(100))
     sources = [RingInput(splits), *map(with_reservoir, read_inputs([1, 2]))]
     assert list(sources[1].records) == [1, 2]
-    *taken, items = sample_for_sorting(sources)
-    assert [split.count for split in taken] == list(range(0, 100, 13))
+    *sampled, items = sample_for_sorting(sources)
+    assert [split.count for split in sampled] == list(range(0, 100, 13))
     assert items.count == 2
 
 
@@ -157,6 +157,6 @@ def test_many_files_are_not_compared_with_one_another(tmp_path):
         (tmp_path / f"{number}.txt").write_text(f"{number}\n")
     [files] = read_inputs(str(tmp_path / "*.txt"))
     paths = tuple(map(Path, files.paths))
-    [taken] = sample_for_sorting([msgspec.structs.replace(files, paths=paths)])
-    assert taken.count > 10
+    [sampled] = sample_for_sorting([msgspec.structs.replace(files, paths=paths)])
+    assert sampled.count > 10
     assert compared < 10 * len(paths)

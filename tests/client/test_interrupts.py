@@ -61,8 +61,8 @@ def interrupt(action: Callable[[], object], when: Callable[[], bool]) -> None:
 
 @pytest.fixture
 def server() -> Iterator[ServerInterface]:
-    with ServerInterface(slots=2, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
 
 
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
@@ -121,7 +121,7 @@ def test_a_job_whose_data_is_still_read_was_not_started(
     assert server.jobs() == []
 
 
-def test_leaving_the_block_says_what_ends(capsys: pytest.CaptureFixture[str]) -> None:
+def test_leaving_the_block_reports_the_cancelled_jobs(capsys: pytest.CaptureFixture[str]) -> None:
     def program() -> None:
         with ServerInterface(slots=2, quiet=True) as server:
             server.startup(ENDLESS, stuck, total, name="mine")
@@ -132,7 +132,7 @@ def test_leaving_the_block_says_what_ends(capsys: pytest.CaptureFixture[str]) ->
     assert "(mine) is cancelled" in capsys.readouterr().err
 
 
-def test_a_second_interrupt_ends_the_waiting_alone() -> None:
+def test_a_second_interrupt_ends_only_the_waiting() -> None:
     begun, go_on, done = threading.Event(), threading.Event(), threading.Event()
 
     def action() -> None:
@@ -146,16 +146,16 @@ def test_a_second_interrupt_ends_the_waiting_alone() -> None:
     assert done.wait(WAIT_S)
 
 
-def test_a_job_that_nobody_waits_for_is_lost_with_a_word(
+def test_an_unfinished_job_causes_a_warning_at_close(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         done = server.startup([1], lambda number, item: [(item, 1)], total)
         done.wait()
         lost = server.startup([1], stuck, total)
-    assert f"{lost.id[:8]} (" in (said := capsys.readouterr().err)
-    assert "wait for it with result()" in said
-    assert done.id[:8] not in said
+    assert f"{lost.id[:8]} (" in (stderr := capsys.readouterr().err)
+    assert "wait for it with result()" in stderr
+    assert done.id[:8] not in stderr
     with pytest.raises(JobLostError, match="inside the `with` block"):
         lost.result()
 

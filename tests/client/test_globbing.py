@@ -1,4 +1,4 @@
-"""Patterns name each file once, and say what they leave aside."""
+"""A pattern matches each file once, and warns of the files that it leaves out."""
 
 from __future__ import annotations
 
@@ -27,33 +27,33 @@ def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "logs"
 
 
-def found(pattern: str) -> list[str]:
+def matching_files(pattern: str) -> list[str]:
     return [os.path.relpath(path, "logs") for path in matches(pattern)]
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/**", "**/*.log", "**/logs/**/*.log"])
 def test_links_within_are_not_followed(logs: Path, pattern: str) -> None:
-    before = found(pattern)
+    before = matching_files(pattern)
     (logs / "current").symlink_to("2025")
     (logs / "self").symlink_to(".")
     (logs / "latest.log").symlink_to("c.log")
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert found(pattern) == before == ["2025/a.log", "2025/b.log", "c.log"]
+        assert matching_files(pattern) == before == ["2025/a.log", "2025/b.log", "c.log"]
 
 
 @pytest.mark.parametrize("pattern", ["logs/*/*.log", "logs/*/a.log", "logs/*/**/*.log"])
 def test_a_star_that_finds_a_file_twice_gives_it_once(logs: Path, pattern: str) -> None:
-    before = found(pattern)
+    before = matching_files(pattern)
     (logs / "1st").symlink_to("2025")
-    assert found(pattern) == before
+    assert matching_files(pattern) == before
 
 
 def test_a_folder_whose_name_is_a_pattern(logs: Path) -> None:
     (logs / "copy [1]" / "x").mkdir(parents=True)
     (logs / "copy [1]" / "x" / "e.log").touch()
     for pattern in ("logs/copy [1]/*/*.log", "logs/copy [1]/**/*.log"):
-        assert found(pattern) == ["copy [1]/x/e.log"]
+        assert matching_files(pattern) == ["copy [1]/x/e.log"]
     with pytest.raises(InputMissingError, match=r"copy \[1\]/\*.log' matches no file"):
         matches("logs/copy [1]/*.log")
 
@@ -62,12 +62,12 @@ def test_links_to_files_elsewhere_are_read(logs: Path) -> None:
     """As /var/log/containers has them."""
     (logs.parent / "elsewhere").write_text("x\n")
     (logs / "e.log").symlink_to("../elsewhere")
-    assert found("logs/*.log") == ["c.log", "e.log"]
+    assert matching_files("logs/*.log") == ["c.log", "e.log"]
 
 
 def test_hard_links_are_files_of_their_own(logs: Path) -> None:
     os.link(logs / "c.log", logs / "d.log")
-    assert found("logs/*.log") == ["c.log", "d.log"]
+    assert matching_files("logs/*.log") == ["c.log", "d.log"]
 
 
 def test_folders_elsewhere_are_named(logs: Path) -> None:
@@ -75,9 +75,9 @@ def test_folders_elsewhere_are_named(logs: Path) -> None:
     (logs.parent / "disk2" / "x.log").touch()
     (logs / "more").symlink_to("../disk2")
     with pytest.warns(UserWarning, match=r"'logs/more' is such a link; .*'logs/more/\*\*/\*\.log'"):
-        assert len(found("logs/**/*.log")) == 3
-    assert found("logs/more/**/*.log") == ["more/x.log"]
-    assert found("logs/*/x.log") == ["more/x.log"]
+        assert len(matching_files("logs/**/*.log")) == 3
+    assert matching_files("logs/more/**/*.log") == ["more/x.log"]
+    assert matching_files("logs/*/x.log") == ["more/x.log"]
 
 
 def test_folders_that_cannot_be_looked_into_are_named(
@@ -92,7 +92,7 @@ def test_folders_that_cannot_be_looked_into_are_named(
 
     monkeypatch.setattr(os, "scandir", scandir)
     with pytest.warns(UserWarning, match="'logs/2025' are left out: Permission denied"):
-        assert found("logs/**/*.log") == ["c.log"]
+        assert matching_files("logs/**/*.log") == ["c.log"]
 
 
 def test_an_address_that_was_a_path() -> None:
@@ -102,16 +102,16 @@ def test_an_address_that_was_a_path() -> None:
         place_of(Path("s3://books/out"))
 
 
-def test_home(logs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tilde_is_expanded(logs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(logs))
-    assert found("~/c.log") == found("~/*.log") == ["c.log"]
+    assert matching_files("~/c.log") == matching_files("~/*.log") == ["c.log"]
     Path("~").touch()
     assert matches("~") == ["~"]
     with pytest.raises(InputMissingError, match=f"no file '{logs}/z'"):
         matches("~/z")
 
 
-def test_a_list_of_names_is_warned_of(logs: Path) -> None:
+def test_a_list_of_file_names_causes_a_warning(logs: Path) -> None:
     names = [str(path) for path in logs.glob("*.log")]
     with pytest.warns(UserWarning, match=r"pass Files\(\*names\)") as caught:
         read_input(names)
