@@ -194,7 +194,7 @@ class Explanation:
     """How a job is cut, what it moves, and how evenly. ``print`` it, or read its attributes.
 
     Attributes:
-        kind: ``estimated`` from a sample, ``so far``, or ``measured`` if the job is done.
+        kind: "estimated" from a sample, "so far", or "measured" if the job is done.
         sample: a description of the sample; "" unless estimated.
         input_bytes: size of the data that map tasks read.
         splits: size of each split in bytes.
@@ -259,9 +259,8 @@ class Explanation:
         share_text = "" if share is None else f"{share:.0%} of the workers' time in your functions"
         rows.append(("time", f"{roughly}{time_text(self.cpu_s)} of processor time", share_text))
         if estimated and self.slots:
-            duration = (
-                f"about {time_text(self.cpu_s / self.slots)} on {_format_count(self.slots, 'slot')}"
-            )
+            slots = _format_count(self.slots, "slot")
+            duration = f"about {time_text(self.cpu_s / self.slots)} on {slots}"
             rows.append(("", duration, "if nothing else runs"))
         lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
         lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]

@@ -120,7 +120,7 @@ def submit(
 
         splitter = Cutter(access, slots, submission.put_input, check.run, numbered=numbered)
         sources = [splitter.prepare(source, keep_sample=job.sort) for source in sources]
-        split_input = splitter.cut(sources)
+        split_input = splitter.split(sources)
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         if job.sort and partitions > 1:
@@ -250,8 +250,8 @@ class _Submission:
             if await_acceptance(self._access, self._certificate, self._owner):
                 return Submitted(self.job_id, self._owner)
         raise ClusterError(
-            f"the job was submitted {BIRTHS_MAX} times, and each time most of the nodes for its "
-            "record failed before it began; submit it again when the cluster is stable"
+            f"the job was submitted {BIRTHS_MAX} times, and each time most of the nodes "
+            "for its record failed before it began; submit it again when the cluster is stable"
         )
 
     def _with_new_id(self, spec: JobSpec) -> JobSpec:

@@ -14,8 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits as text_module
-from map_reduce.client.inputs import line_boundaries
+from map_reduce.client.inputs import file_splits, line_boundaries
 from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
@@ -68,7 +67,7 @@ def small(monkeypatch):
 
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(text_module, name, piece_bytes)
+        patch.setattr(file_splits, name, piece_bytes)
     patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
     patch.setattr(line_boundaries, "BYTES_PER_THREAD_MIN", piece_bytes)
 
@@ -154,14 +153,14 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
 )
 def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
-    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
     files = read_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
     splits = file_plan(files, slots, numbered=numbered).splits
     assert [split.end - split.start for split in splits] == [500 * share for share in shares]
 
 
 def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
-    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
     files = read_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
     sizes = [split.end - split.start for split in file_plan(files, 2).splits]
     assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]

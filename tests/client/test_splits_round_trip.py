@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits as text_module
-from map_reduce.client.inputs import item_splits, line_boundaries
+from map_reduce.client.inputs import file_splits, item_splits, line_boundaries
 from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
@@ -53,7 +52,7 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
 def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_packed):
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-            patch.setattr(text_module, bound, piece_bytes)
+            patch.setattr(file_splits, bound, piece_bytes)
         patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):

@@ -159,7 +159,7 @@ def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
     size = 1 << 26
     file = FileText("/data/a-folder/a-file.csv", 0, size, 0, size, 1 << 60, TextFormat())
     many = Cut((file,) * 1_000_000, (), 0)
-    monkeypatch.setattr(Cutter, "cut", lambda self, sources: many)
+    monkeypatch.setattr(Cutter, "split", lambda self, sources: many)
     with at_most(500), pytest.raises(InputError, match="1000000 files and splits takes"):
         server.startup(["a"], same, first)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from test_text_as_it_is import records_of, shrink
 
-from map_reduce.client.inputs import file_splits, growing_files
+from map_reduce.client.inputs import growing_files
 from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
 from map_reduce.errors import InputChangedError
@@ -103,7 +103,7 @@ def test_a_line_that_is_being_written_is_read_whole(
 ) -> None:
     """Most programs write a few kilobytes at a time, and so end in the middle of a line."""
     log.write_text("GET /page 200\nGET /pa")
-    real = file_splits.os.fstat
+    real = growing_files.os.fstat
     looks = []
 
     def growing(file: int) -> os.stat_result:

@@ -183,7 +183,10 @@ def record_of(access: Access, prefix: str) -> JobRecord:
 
 
 def find_any_job(access: Access, prefix: str) -> str:
-    """Return the id of a job that the cluster has or remembers. Raises as :func:`record_of`."""
+    """Return the id of a job that the cluster has or remembers.
+
+    Raises as :func:`record_of`.
+    """
     return _resolve_prefix(ClusterMemory(access), prefix, lambda: jobs_of(access))
 
 

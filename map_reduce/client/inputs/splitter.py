@@ -93,7 +93,7 @@ class Cutter:
         """Return an input that can still be sampled after it was split.
 
         Data from pipes is stored in blocks first. With ``keep_sample``, some items are set aside
-        while they are read. Raises as :meth:`cut`.
+        while they are read. Raises as :meth:`split`.
         """
         if keep_sample and isinstance(source, ItemInput):
             return reservoir.with_reservoir(source)
@@ -106,16 +106,16 @@ class Cutter:
         self._check()
         return RingInput(self._store_files(source))
 
-    def cut(self, sources: Iterable[AnyInput | SampleInput]) -> Cut:
+    def split(self, sources: Iterable[AnyInput | SampleInput]) -> Cut:
         """Split all inputs, one after another.
 
         Raises InputError, ClusterError, and what ``check`` raises.
         """
         inputs = [self._split_source(source) for source in sources]
         return Cut(
-            tuple(split for cut in inputs for split in cut.splits),
-            next((cut.readers for cut in inputs if cut.readers), ()),
-            sum(cut.input_bytes for cut in inputs),
+            tuple(split for part in inputs for split in part.splits),
+            next((part.readers for part in inputs if part.readers), ()),
+            sum(part.input_bytes for part in inputs),
         )
 
     def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
