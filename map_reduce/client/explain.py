@@ -114,8 +114,9 @@ class JobReport(msgspec.Struct, frozen=True):
         repeated = f"{self.repeated:,} repeated" if self.repeated else "none repeated"
         masters = f"; {self.masters} masters, attempts are the last one's"
         return (
-            f"{self.name}: {self.phase} in {time_text(self.time_s)}, {self.speed_up:.2f} × one "
-            f"core ({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); "
+            f"{self.name}: {self.phase} in {time_text(self.time_s)}, "
+            f"{self.speed_up:.2f} × one core "
+            f"({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); "
             f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
             f"{masters if self.masters > 1 else ''}"
         )
@@ -186,7 +187,8 @@ def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
     yield "  in your functions: own time, total time"
     for function in functions[:PROFILE_LINES_MAX]:
         name = "".join(letter if letter.isprintable() else "?" for letter in function.name)
-        yield f"    {time_text(function.own_s):>8} {time_text(function.total_s):>8}  {name}"
+        own, total = time_text(function.own_s), time_text(function.total_s)
+        yield f"    {own:>8} {total:>8}  {name}"
 
 
 @dataclass(frozen=True)
