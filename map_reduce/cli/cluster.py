@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from map_reduce.cli.init_process import let_node_be_second
-from map_reduce.client.cluster.status import stop_cluster
+from map_reduce.client.cluster.stop import stop_cluster
 from map_reduce.errors import ConfigError
 from map_reduce.session.cluster_command import run_detached, run_in_foreground
 

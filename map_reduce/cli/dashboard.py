@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from map_reduce.client.dashboard.sources import serve
+from map_reduce.client.dashboard.serving import serve
 
 
 def open_dashboard(options: argparse.Namespace) -> int:

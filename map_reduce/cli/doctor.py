@@ -22,7 +22,8 @@ from map_reduce._version import PYTHON, VERSION
 from map_reduce.blocks.store import DiskRoom
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
-from map_reduce.client.cluster.ring_report import STATUSES, RingReport, findings_of, ring_report
+from map_reduce.client.cluster.findings import STATUSES, findings_of
+from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding

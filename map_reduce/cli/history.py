@@ -7,8 +7,9 @@ import json
 import sys
 
 from map_reduce.cli.exit_status import EXIT_FAILED
+from map_reduce.client.history.listing import jobs_text
 from map_reduce.client.history.logs import print_logs
-from map_reduce.client.history.records import job_record, jobs_text
+from map_reduce.client.history.records import job_record
 from map_reduce.client.history.replay import again, chosen, kept_functions, print_error
 
 

@@ -11,10 +11,12 @@ from pathlib import Path
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.functions import load_function
-from map_reduce.cli.output import deliver_results, prepare_output
-from map_reduce.client.cluster.jobs import find_job, printable, short
+from map_reduce.cli.output import deliver_results
+from map_reduce.cli.output import prepare_output
+from map_reduce.client.cluster.jobs import find_job
+from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.cluster.status import missed, open_cluster
+from map_reduce.client.formatting import missed, printable, short
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import ClusterError, ConfigError, JobLostError

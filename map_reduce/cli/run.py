@@ -15,7 +15,7 @@ from map_reduce.cli.output import (
     write_job_started,
     write_next_steps,
 )
-from map_reduce.client.inputs.kinds import FLAGS_OF_INPUTS, files_of
+from map_reduce.client.inputs.flags import FLAGS_OF_INPUTS
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Options
@@ -41,6 +41,7 @@ def run_job(options: argparse.Namespace) -> int:
             f"add {' and '.join(missing)}: a function, or a ready-made one such as words and "
             "count; for shell commands use --mapper and --reducer"
         )
+    from map_reduce.client.inputs.flags import files_of
 
     job_options = Options(
         on_bad_record=options.on_bad_record,

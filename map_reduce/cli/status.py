@@ -6,13 +6,8 @@ import argparse
 import json
 from typing import Any
 
-from map_reduce.client.cluster.status import (
-    ClusterStatus,
-    cluster_status,
-    column_of,
-    missed,
-    phase_text,
-)
+from map_reduce.client.cluster.status import ClusterStatus, cluster_status
+from map_reduce.client.formatting import column_of, missed, phase_text
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {

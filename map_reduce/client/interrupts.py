@@ -1,28 +1,31 @@
-"""End the jobs of a script at Ctrl-C, or say how to reach them.
+"""Handles the jobs that still run when their script is interrupted or ends.
 
 At Ctrl-C and a notebook's stop button, all jobs of a node in this process are cancelled, so that
-the next job has its workers. Jobs on a cluster go on, as they do if their client dies, and the user
-is told the commands to reach them.
+the next job has its workers. Jobs on a cluster go on, as they do if their client dies, and the
+user is told the commands to reach them.
 
-Only the main thread gets an interrupt, at any moment, and another one can come while the first is
-handled. So another thread handles it.
+Only the main thread gets an interrupt, at any moment, and another one can come while the first
+is handled. So another thread handles it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
-from map_reduce.client.cluster.jobs import jobs_of, printable, short
+from map_reduce.client.cluster.jobs import jobs_of
 from map_reduce.client.cluster.poller import JobSource
-from map_reduce.errors import ClusterError
+from map_reduce.client.formatting import printable, short
+from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
 from map_reduce.session.cluster import Access
 
 NAMED_MAX = 5
+
 
 TOLD = "_told_by_map_reduce"
 """An attribute that marks handled interrupts, because they pass several of our functions."""
@@ -38,24 +41,34 @@ class NamedJob(Protocol):
     def name(self) -> str: ...
 
 
+class StartedJob(NamedJob, Protocol):
+    """A job that this program has started, as its handle shows it."""
+
+    @property
+    def is_running(self) -> bool: ...
+
+    @property
+    def state(self) -> str: ...
+
+
 def give_up(
-    access: Access, interrupt: BaseException, running: Sequence[NamedJob], otherwise: str = ""
+    access: Access, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
 ) -> None:
     """Handle an interrupt once, and tell the user on standard error.
 
     Args:
         running: jobs on a cluster; the user could believe that they have ended.
-        otherwise: message if there is nothing to say about jobs.
+        fallback: message if there is nothing to say about jobs.
     """
     if getattr(interrupt, TOLD, False):
         return
     setattr(interrupt, TOLD, True)
     if access.is_embedded:
-        undisturbed(partial(_cancel_all, access, otherwise))
+        undisturbed(partial(_cancel_all, access, fallback))
     elif running:
-        say(_still_running(access, running))
-    elif otherwise:
-        say(otherwise)
+        say(_format_still_running(access, running))
+    elif fallback:
+        say(fallback)
 
 
 def undisturbed(action: Callable[[], None]) -> None:
@@ -65,7 +78,7 @@ def undisturbed(action: Callable[[], None]) -> None:
     thread.join()
 
 
-def _cancel_all(access: Access, otherwise: str) -> None:
+def _cancel_all(access: Access, fallback: str) -> None:
     """Cancel all jobs of the node in this process, so that the next job has all its workers."""
     cancelled = []
     try:
@@ -74,27 +87,29 @@ def _cancel_all(access: Access, otherwise: str) -> None:
                 JobSource(access, job.id, None).tell(CancelJob(job.id))
                 cancelled.append(job)
     except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
-        otherwise = f"interrupted; the node in this process has ended with its jobs ({error})"
+        fallback = f"interrupted; the node in this process has ended with its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
-        say(f"interrupted; {_named(cancelled)} {verb} cancelled")
-    elif otherwise:
-        say(otherwise)
+        say(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")
+    elif fallback:
+        say(fallback)
 
 
-def _still_running(access: Access, running: Sequence[NamedJob]) -> str:
+def _format_still_running(access: Access, running: Sequence[NamedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
-    one = short(running[0].id)
-    again = access.flags
+    job_id = short(running[0].id)
+    flags = access.flags
+    verb = "is" if len(running) == 1 else "are"
     return (
-        f"interrupted; {_named(running)} {'is' if len(running) == 1 else 'are'} still running:\n"
-        f"    to see progress: map-reduce status{again}\n"
-        f'    to get results:  map-reduce fetch {one}{again}, or server.attach("{one}").result()\n'
-        f"    to cancel it:    map-reduce cancel {one}{again}"
+        f"interrupted; {_format_jobs(running)} {verb} still running:\n"
+        f"    to see progress: map-reduce status{flags}\n"
+        f"    to get results:  map-reduce fetch {job_id}{flags}, "
+        f'or server.attach("{job_id}").result()\n'
+        f"    to cancel it:    map-reduce cancel {job_id}{flags}"
     )
 
 
-def _named(jobs: Sequence[NamedJob]) -> str:
+def _format_jobs(jobs: Sequence[NamedJob]) -> str:
     names = [f"{short(job.id)} ({printable(job.name)})" for job in jobs[:NAMED_MAX]]
     names += [f"{len(jobs) - NAMED_MAX} more"] if len(jobs) > NAMED_MAX else []
     return f"job{'s' if len(jobs) > 1 else ''} {', '.join(names)}"
@@ -103,3 +118,22 @@ def _named(jobs: Sequence[NamedJob]) -> str:
 def say(text: str) -> None:
     if sys.stderr is not None:
         print(f"map-reduce: {text}", file=sys.stderr, flush=True)
+
+
+def unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
+    """Return the jobs that still run, as far as the cluster tells."""
+    running = []
+    for job in list(jobs):
+        with contextlib.suppress(MapReduceError):
+            if job.is_running and job.state not in ENDED:
+                running.append(job)
+    return running
+
+
+def tell_of_lost(jobs: Iterable[StartedJob]) -> None:
+    """Warn of jobs that have not ended, because their node is about to close."""
+    for job in unfinished(jobs):
+        say(
+            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
+            "this script ends: wait for it with result(), save() or wait()"
+        )

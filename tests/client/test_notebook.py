@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.progress import Bar, JobProgress
+from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress_bar import Bar
 from map_reduce.errors import MapError
 
 WAIT_S = 60.0
@@ -40,13 +41,13 @@ class Notebook:
 
 @pytest.fixture
 def notebook(monkeypatch: pytest.MonkeyPatch) -> Notebook:
-    made = Notebook()
+    fake_notebook = Notebook()
     ipython = SimpleNamespace(
         get_ipython=lambda: SimpleNamespace(kernel=object()),
-        display=SimpleNamespace(display=made.display),
+        display=SimpleNamespace(display=fake_notebook.display),
     )
     monkeypatch.setitem(sys.modules, "IPython", ipython)  # type: ignore[arg-type]
-    return made
+    return fake_notebook
 
 
 def tagged(number: int, line: str) -> list[tuple[str, int]]:
@@ -104,7 +105,7 @@ def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
         assert bar.is_shown
         bar.show(half)
         assert 'value="0.500"' in notebook.outputs[0]["text/html"]
-    bar.say("it is done")
+    bar.print_line("it is done")
     assert [output["text/plain"] for output in notebook.outputs] == ["", "it is done"]
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.progress import GAP_S_MAX, Bar, JobProgress, TimeSeen
+from map_reduce.client.progress import GAP_S_MAX, JobProgress, TimeSeen
+from map_reduce.client.progress_bar import Bar
 from map_reduce.messages import Progress
 
 
@@ -39,7 +40,7 @@ def test_reduce_tasks_count_for_the_rest():
     assert (progress.tasks_done, progress.tasks_total) == (5, 6)
 
 
-def test_the_end():
+def test_a_finished_job_is_complete():
     assert of(phase="done").fraction == 1.0
     assert of(phase="failed", elapsed_s=1.0).remaining_s is None
 
@@ -50,17 +51,17 @@ TOLD = Progress(phase="done", elapsed_s=7.0)
 
 def test_a_client_that_waited_until_the_end_measures_the_time_itself():
     time = TimeSeen(100.0)
-    time.saw(False, 100.5, 100.5)
-    time.saw(True, 100.6, 190.0)  # held until then
-    assert time.until_end_s(TOLD) == 90.0
+    time.record_reply(False, 100.5, 100.5)
+    time.record_reply(True, 100.6, 190.0)  # held until then
+    assert time.duration_s(TOLD) == 90.0
 
 
 def test_a_client_that_was_away_shows_the_time_that_the_master_reports():
     time = TimeSeen(100.0)
-    time.saw(False, 100.5, 100.5)
-    time.saw(True, 101.0 + GAP_S_MAX, 190.0)
-    assert time.until_end_s(TOLD) == 7.0
-    assert TimeSeen(None).until_end_s(TOLD) == 7.0
+    time.record_reply(False, 100.5, 100.5)
+    time.record_reply(True, 101.0 + GAP_S_MAX, 190.0)
+    assert time.duration_s(TOLD) == 7.0
+    assert TimeSeen(None).duration_s(TOLD) == 7.0
 
 
 def test_no_bar_where_the_output_is_no_terminal(capsys):

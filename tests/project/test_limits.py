@@ -16,8 +16,8 @@ import psutil
 import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.client.inputs.splitter import Cut, Cutter
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter
@@ -157,7 +157,7 @@ def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
     size = 1 << 26
     file = FileText("/data/a-folder/a-file.csv", 0, size, 0, size, 1 << 60, TextFormat())
     many = Cut((file,) * 1_000_000, (), 0)
-    monkeypatch.setattr(Cutter, "cut", lambda self, sources: many)
+    monkeypatch.setattr(Cutter, "split", lambda self, sources: many)
     with at_most(500), pytest.raises(InputError, match="1000000 files and splits takes"):
         server.startup(["a"], same, first)
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.inputs import file_splits
+from map_reduce.client.inputs import file_splits, line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.execution.batches import batches_of
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split
@@ -21,7 +21,7 @@ def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None
     """Make splits and reads so small that small files are cut."""
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(file_splits, name, split_bytes)
-    patch.setattr(file_splits, "READ_BYTES", read_bytes)
+    patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
     patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
 
 

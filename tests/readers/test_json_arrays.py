@@ -12,8 +12,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputEncodingError, InputUnreadableError
 from map_reduce.execution.batches import Unread
 from map_reduce.files import JsonArray

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import ConfigError, InputEncodingError
 from map_reduce.files import TextRecords, WholeFiles
 from map_reduce.readers.lines import Undecodable

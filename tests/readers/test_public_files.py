@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from reader_helpers import records, records_of
 
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import Unread
 from map_reduce.files import Csv, Files, JsonArray, JsonLines, Parquet

@@ -15,8 +15,8 @@ import pytest
 from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.readers import csv_rows, line_endings
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile

@@ -14,10 +14,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs import file_splits as text_module
+from map_reduce.client.inputs import file_splits, line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
@@ -31,7 +30,7 @@ UNPACK = {".gz": gzip.decompress, ".bz2": bz2.decompress, ".xz": lzma.decompress
 PACK = {".txt": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}
 
 
-def lines_of(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
+def numbered_lines(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
     """The reference: numbered lines."""
     *lines, last = data.split(b"\n")
     lines = [line.removesuffix(b"\r") for line in lines]
@@ -50,7 +49,7 @@ def lines_of_plan(plan):
                 begins += len(line)
         else:
             data = UNPACK.get(Path(split.path).suffix, bytes)(data[split.start : split.end])
-            yield from lines_of(data, split.first_line)
+            yield from numbered_lines(data, split.first_line)
 
 
 def counted(split):
@@ -68,9 +67,9 @@ def small(monkeypatch):
 
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(text_module, name, piece_bytes)
-    patch.setattr(file_splits, "READ_BYTES", read_bytes)
-    patch.setattr(file_splits, "BYTES_PER_THREAD_MIN", piece_bytes)
+        patch.setattr(file_splits, name, piece_bytes)
+    patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
+    patch.setattr(line_boundaries, "BYTES_PER_THREAD_MIN", piece_bytes)
 
 
 @given(
@@ -88,12 +87,14 @@ def test_splits_and_blocks_hold_every_line_once(contents, piece_bytes, read_byte
         for path, content in zip(paths, contents, strict=True):
             path.write_bytes(PACK[ending](content))
         files = read_input(paths)
-        expected = [line for content in contents for line in lines_of(content, 0)]
+        expected = [line for content in contents for line in numbered_lines(content, 0)]
         plan = file_plan(files, 2)
         assert list(lines_of_plan(plan)) == expected
         assert tuple(map(counted, file_plan(files, 2, numbered=False).splits)) == plan.splits
         blocks = list(file_blocks(files, 2))
-        assert [ln for block in blocks for ln in lines_of(block.data, block.first_line)] == expected
+        assert [
+            ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
+        ] == expected
         for path, content in zip(paths, contents, strict=True):
             of_file = [block for block in blocks if block.path == str(path)]
             assert b"".join(block.data for block in of_file) == content
@@ -152,14 +153,14 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
 )
 def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
-    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
     files = read_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
     splits = file_plan(files, slots, numbered=numbered).splits
     assert [split.end - split.start for split in splits] == [500 * share for share in shares]
 
 
 def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
-    monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
     files = read_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
     sizes = [split.end - split.start for split in file_plan(files, 2).splits]
     assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]
@@ -200,8 +201,10 @@ def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
         files = read_input(Files(path, encoding="utf-7"))
         assert len(file_plan(files, 2).splits) == bool(path.stat().st_size)
         blocks = list(file_blocks(files, 2))
-        expected = lines_of(content.encode(), 0)
-        assert [ln for block in blocks for ln in lines_of(block.data, block.first_line)] == expected
+        expected = numbered_lines(content.encode(), 0)
+        assert [
+            ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
+        ] == expected
         assert {block.format.encoding for block in blocks} <= {"utf-8"}
 
 
@@ -246,23 +249,23 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = text_module.line_starts
+    real = file_splits.line_starts
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(text_module, "line_starts", shrunk)
+    monkeypatch.setattr(file_splits, "line_starts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         file_plan(read_input(path), 2)
 
 
 @pytest.fixture
 def four_processors(monkeypatch):
-    monkeypatch.setattr(file_splits, "processors", lambda: 4)
+    monkeypatch.setattr(line_boundaries, "processors", lambda: 4)
 
 
-def test_lines_are_counted_by_several_at_a_time(small, four_processors, tmp_path, monkeypatch):
+def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, monkeypatch):
     """All threads there may be are in it at once, or this waits for them in vain."""
     path = write(tmp_path, "a", b"line\n" * 1000)
     together = threading.Barrier(4, timeout=60)
@@ -281,7 +284,7 @@ def test_lines_are_counted_by_several_at_a_time(small, four_processors, tmp_path
 
 
 @pytest.mark.parametrize("error", [OSError(5, "Input/output error"), MemoryError()])
-def test_an_error_in_any_of_the_threads_is_one_of_all(
+def test_an_error_in_any_counting_thread_is_raised(
     small, four_processors, tmp_path, monkeypatch, error
 ):
     path = write(tmp_path, "a", b"line\n" * 1000)

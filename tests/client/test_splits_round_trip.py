@@ -1,4 +1,4 @@
-"""What a client cuts, a worker reads: records are those of the whole input, however it is cut."""
+"""A worker reads all records of an input from its splits, however the client has split it."""
 
 import gzip
 import tempfile
@@ -8,11 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs import file_splits, item_splits
-from map_reduce.client.inputs import file_splits as text_module
+from map_reduce.client.inputs import file_splits, item_splits, line_boundaries
+from map_reduce.client.inputs.describe import read_input
 from map_reduce.client.inputs.file_splits import file_blocks, file_plan
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.kinds import read_input
 from map_reduce.execution.batches import batches_of
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
@@ -23,7 +22,7 @@ TEXTS = st.lists(
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-32-be", "latin-1", "cp437", "utf-7"]
 
 
-def records_of(splits):
+def read_records(splits):
     """All (key, value) pairs, of (split, file with its bytes) pairs in order."""
     return [
         record
@@ -53,8 +52,8 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
 def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_packed):
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-            patch.setattr(text_module, bound, piece_bytes)
-        patch.setattr(file_splits, "READ_BYTES", read_bytes)
+            patch.setattr(file_splits, bound, piece_bytes)
+        patch.setattr(line_boundaries, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):
             data = text.encode(encoding, "ignore")
@@ -66,8 +65,8 @@ def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_pac
             else:
                 expected += numbered_lines(text)
         files = read_input(Files(*paths, encoding=encoding))
-        assert records_of((split, None) for split in file_plan(files, slots).splits) == expected
-        assert records_of(as_block_splits(files, Path(name))) == expected
+        assert read_records((split, None) for split in file_plan(files, slots).splits) == expected
+        assert read_records(as_block_splits(files, Path(name))) == expected
 
 
 def as_block_splits(files, folder):
@@ -89,4 +88,4 @@ def test_items_and_pairs(data, keyed, bytes_max):
         given_as = {str(n): item for n, item in enumerate(data)} if keyed else data
         expected = list(given_as.items()) if keyed else list(enumerate(data))
         chunks = [(chunk, None) for chunk in item_chunks(read_input(given_as), 2, 3)]
-    assert records_of(chunks) == expected
+    assert read_records(chunks) == expected

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client import server_interface
+from map_reduce.client import bootstrap
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.interrupts import undisturbed
 from map_reduce.client.server_interface import ServerInterface
@@ -61,15 +61,15 @@ def interrupt(action: Callable[[], object], when: Callable[[], bool]) -> None:
 
 @pytest.fixture
 def server() -> Iterator[ServerInterface]:
-    with ServerInterface(slots=2, quiet=True) as made:
-        yield made
+    with ServerInterface(slots=2, quiet=True) as interface:
+        yield interface
 
 
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
     """Whether the job is waited for, while all workers are busy."""
     node = server._access._node
     assert node is not None
-    return lambda: job._one_waiter.locked() and len(node._pool.running()) == 2
+    return lambda: job._wait_lock.locked() and len(node._pool.running()) == 2
 
 
 WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {
@@ -121,7 +121,7 @@ def test_a_job_whose_data_is_still_read_was_not_started(
     assert server.jobs() == []
 
 
-def test_leaving_the_block_says_what_ends(capsys: pytest.CaptureFixture[str]) -> None:
+def test_leaving_the_block_reports_the_cancelled_jobs(capsys: pytest.CaptureFixture[str]) -> None:
     def program() -> None:
         with ServerInterface(slots=2, quiet=True) as server:
             server.startup(ENDLESS, stuck, total, name="mine")
@@ -132,7 +132,7 @@ def test_leaving_the_block_says_what_ends(capsys: pytest.CaptureFixture[str]) ->
     assert "(mine) is cancelled" in capsys.readouterr().err
 
 
-def test_a_second_interrupt_ends_the_waiting_alone() -> None:
+def test_a_second_interrupt_ends_only_the_waiting() -> None:
     begun, go_on, done = threading.Event(), threading.Event(), threading.Event()
 
     def action() -> None:
@@ -146,23 +146,23 @@ def test_a_second_interrupt_ends_the_waiting_alone() -> None:
     assert done.wait(WAIT_S)
 
 
-def test_a_job_that_nobody_waits_for_is_lost_with_a_word(
+def test_an_unfinished_job_causes_a_warning_at_close(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         done = server.startup([1], lambda number, item: [(item, 1)], total)
         done.wait()
         lost = server.startup([1], stuck, total)
-    assert f"{lost.id[:8]} (" in (said := capsys.readouterr().err)
-    assert "wait for it with result()" in said
-    assert done.id[:8] not in said
+    assert f"{lost.id[:8]} (" in (stderr := capsys.readouterr().err)
+    assert "wait for it with result()" in stderr
+    assert done.id[:8] not in stderr
     with pytest.raises(JobLostError, match="inside the `with` block"):
         lost.result()
 
 
 def test_a_task_has_a_node_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for a slot of its cluster, while it has one itself."""
-    monkeypatch.setattr(server_interface, "may_know_a_cluster", lambda: True)
+    monkeypatch.setattr(bootstrap, "may_know_a_cluster", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)
     monkeypatch.setattr(HERE, "is_worker", True)
     with ServerInterface(slots=1, quiet=True) as server:

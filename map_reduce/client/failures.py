@@ -1,0 +1,30 @@
+"""Turns a failure that was sent as data back into an exception."""
+
+from __future__ import annotations
+
+from map_reduce import errors
+from map_reduce.messages import (
+    Failure,
+)
+from map_reduce.shipping.items import unpickle
+
+
+def error_of(failure: Failure) -> errors.MapReduceError:
+    """Return the exception for a failure, with the user's own exception as its cause if it has
+    one."""
+    error_type = getattr(errors, failure.kind, None)
+    if not (isinstance(error_type, type) and issubclass(error_type, errors.MapReduceError)):
+        return errors.JobError(f"{failure.kind}: {failure.message}")
+    if issubclass(error_type, errors.UserCodeError):
+        return errors.with_type_of(error_type, failure.message, _unpickle_cause(failure))
+    return error_type(failure.message)
+
+
+def _unpickle_cause(failure: Failure) -> BaseException | None:
+    if not failure.exception:
+        return None
+    try:
+        cause = unpickle(failure.exception)
+    except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
+        return None
+    return cause if isinstance(cause, BaseException) else None

@@ -1,0 +1,140 @@
+"""Reads past jobs from a cluster, or from the files that scripts leave on this machine."""
+
+from __future__ import annotations
+
+import math
+from typing import Protocol
+
+import msgspec
+
+from map_reduce.errors import (
+    ClusterError,
+    ProtocolError,
+)
+from map_reduce.jobs.history.entries import past_job_of, redacted
+from map_reduce.jobs.history.store import History
+from map_reduce.messages import (
+    GetPastJobs,
+    ListPastJobs,
+    PastJob,
+    PastJobLine,
+    PastJobLines,
+    PastJobs,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.configs import NodeConfig
+from map_reduce.session.cluster import Access
+from map_reduce.util.environment import history_folder
+from map_reduce.util.redaction import redact_links
+
+ASKED_MAX = 3
+"""Nodes that are asked for a list, because a node that has just started may lack some jobs."""
+
+
+class Memory(Protocol):
+    """A source of past jobs: a cluster, or the history on this machine."""
+
+    def listed(self, message: ListPastJobs) -> PastJobLines: ...
+
+    def told(self, message: GetPastJobs) -> PastJobs: ...
+
+
+class ClusterMemory:
+    """Jobs that the nodes of a cluster remember.
+
+    Raises:
+        ClusterError: from each method, if no node answers.
+    """
+
+    def __init__(self, access: Access) -> None:
+        self._access = access
+        self._best_informed: Address | None = None
+
+    def listed(self, message: ListPastJobs) -> PastJobLines:
+        """The first call finds the node that knows the most jobs; later calls ask only that
+        node."""
+        best: PastJobLines | None = None
+        problems: list[str] = []
+        addresses = [member.address for member in self._access.members_lately()]
+        asks_left = ASKED_MAX if self._best_informed is None else 1
+        for address in sorted(addresses, key=lambda address: address != self._best_informed):
+            try:
+                reply = self._access.peers.request(address, message, PastJobLines)
+            except ProtocolError:  # a node of a version that remembers nothing
+                reply = PastJobLines((), False)
+            except ClusterError as error:
+                problems.append(str(error))
+                continue
+            if best is None or reply.known > best.known:
+                best, self._best_informed = reply, address
+            asks_left -= 1
+            if not asks_left:
+                break
+        if best is None:
+            raise ClusterError(f"no node could list past jobs: {'; '.join(problems)}")
+        return best
+
+    def told(self, message: GetPastJobs) -> PastJobs:
+        """Return the answer of the first node that knows all these jobs, or else of the last
+        node."""
+        reply, problems = None, []
+        for member in self._access.members():
+            try:
+                reply = self._access.peers.request(member.address, message, PastJobs)
+            except ProtocolError:
+                reply = reply or PastJobs(())
+            except ClusterError as error:
+                problems.append(str(error))
+            if reply is not None and len(reply.lines) == len(message.job_ids):
+                break
+        if reply is None:
+            raise ClusterError(f"no node answers: {'; '.join(problems)}")
+        return reply
+
+
+def scripts_memory() -> History:
+    """Return the jobs that this user's scripts have run without a cluster."""
+    config = NodeConfig.from_environment()
+    return History(
+        history_folder(),
+        jobs_max=config.history_jobs_max,
+        days_max=config.history_days_max,
+        later=True,
+    )
+
+
+def past_lines(source: Memory, count: float = math.inf, prefix: str = "") -> list[PastJobLine]:
+    """Return the latest ended jobs whose ids start with ``prefix``. Their names are redacted,
+    because earlier versions stored them with secrets."""
+    lines: list[PastJobLine] = []
+    message = ListPastJobs(math.inf, "", prefix)
+    while len(lines) < count:
+        reply = source.listed(message)
+        lines += (
+            msgspec.structs.replace(line, name=redact_links(line.name)) for line in reply.lines
+        )
+        if not (reply.more and reply.lines):
+            break
+        last = reply.lines[-1]
+        message = ListPastJobs(last.ended_at_s, last.job_id, prefix)
+    return lines if count == math.inf else lines[: int(count)]
+
+
+def job_duration_s(job: PastJobLine | PastJob) -> float:
+    """Return the time that the last master measured.
+
+    After several masters, it is the difference between the clocks of two machines.
+    """
+    if job.epoch <= 1 or not job.submitted_at_s:
+        return job.progress.elapsed_s
+    return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
+
+
+def remembered(source: Memory, job_id: str) -> PastJob | None:
+    """Return what is remembered of a job that has ended; None if nothing is."""
+    for line in source.told(GetPastJobs((job_id,))).lines:
+        try:
+            return redacted(past_job_of(line))
+        except ProtocolError:
+            continue  # the line is damaged; the job may still be there
+    return None
