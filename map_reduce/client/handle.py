@@ -53,13 +53,8 @@ from map_reduce.messages import (
     OutputPart,
 )
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.pickling.results import (
-    Broadcast,
-    BroadcastDict,
-    are_plain,
-    dict_from,
-    dict_in,
-)
+from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
+from map_reduce.pickling.results import are_plain, dict_from, dict_in
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.lazy import Log

@@ -76,7 +76,7 @@ from map_reduce.records.paxos import Birth, Record, may_become_quorum
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access, Hearing
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.modules import digest_of_imports, slow_imports
+from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:

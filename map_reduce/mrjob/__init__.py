@@ -8,13 +8,17 @@ the same names here: ``job``, ``step``, ``protocol``, ``compat``, ``util``, ``pa
 
 How a program becomes a job of this library::
 
-    job.py       MRJob: the class that programs derive from, its command line
-    options.py   the options, also those of Hadoop, EMR or Dataproc, and the user's settings
-    step.py      MRStep: the functions and commands of a step
-    runner.py    the job's steps, one after another, each a job of this library
-    tasks.py     what a worker process does: the map and reduce functions of such a job, which call
-                 the functions or shell commands of the program line by line; the files
-                 that are sent along with the program, and commands that run before it
+    job.py              MRJob: the class that programs derive from
+    options.py          its command line, also the options of Hadoop, EMR or Dataproc
+    conf.py             the user's settings in mrjob.conf
+    step.py             MRStep: the functions and commands of a step
+    runner.py           runs the steps one after another, each as a job of this library
+    tasks.py            the map and reduce functions of such a job
+    program.py          creates instances of the program in a worker process
+    uploads.py          the files that are sent along with the program
+    setup_commands.py   the commands that run before it
+    stages.py           calls the program's functions, or shell commands (commands.py), for lines
+    sinks.py            turns the lines of a mapper into pairs
 """
 
 from __future__ import annotations

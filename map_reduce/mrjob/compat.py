@@ -29,7 +29,7 @@ _RENAMED = {
 }
 
 
-def names_of(setting: str) -> tuple[str, ...]:
+def jobconf_aliases(setting: str) -> tuple[str, ...]:
     """The setting's name, and its other name if it has two."""
     others = [
         new if setting == old else old for old, new in _RENAMED.items() if setting in (old, new)
@@ -37,19 +37,19 @@ def names_of(setting: str) -> tuple[str, ...]:
     return (setting, *others)
 
 
-def variables_of(settings: Mapping[str, Any]) -> dict[str, str]:
+def jobconf_to_env(settings: Mapping[str, Any]) -> dict[str, str]:
     """The environment variables for these settings."""
     return {
         re.sub(r"\W", "_", name): str(value).lower() if isinstance(value, bool) else str(value)
         for setting, value in settings.items()
-        for name in names_of(setting)
+        for name in jobconf_aliases(setting)
     }
 
 
 def jobconf_from_env(variable: str, default: Any = None) -> Any:
     """A setting of the job, inside a task. For example, ``mapreduce.map.input.file`` is the file of
     the current line."""
-    for name in names_of(variable):
+    for name in jobconf_aliases(variable):
         if (value := os.environ.get(re.sub(r"\W", "_", name))) is not None:
             return value
     return default
@@ -57,4 +57,4 @@ def jobconf_from_env(variable: str, default: Any = None) -> Any:
 
 def jobconf_from_dict(jobconf: Mapping[str, Any], name: str, default: Any = None) -> Any:
     """The value of a setting in ``jobconf``, under either name."""
-    return next((jobconf[known] for known in names_of(name) if known in jobconf), default)
+    return next((jobconf[known] for known in jobconf_aliases(name) if known in jobconf), default)

@@ -1,4 +1,4 @@
-"""Defines the base class of programs."""
+"""Defines ``MRJob``, the base class of programs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import inspect
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import chain, groupby
 from operator import itemgetter
@@ -16,19 +15,18 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from map_reduce.counters import counter
 from map_reduce.errors import ConfigError, MapReduceError
-from map_reduce.mrjob.options import add_options, without_foreign
+from map_reduce.mrjob.instance import CURRENT_TASK, InstanceState
+from map_reduce.mrjob.options import add_options, split_foreign
 from map_reduce.mrjob.protocol import JSONProtocol, LineProtocol, RawValueProtocol
 from map_reduce.mrjob.stages import (
-    PLACE,
     Read,
     ScriptRawMapper,
-    TaskPlace,
     Write,
+    join_line,
     key_stage,
-    line_of,
     mapper_stage,
-    pair_of,
-    whole_task,
+    run_stage,
+    split_line,
 )
 from map_reduce.mrjob.step import FUNCTIONS, MRStep, SparkStep
 from map_reduce.mrjob.util import log_to_null, log_to_stream, to_lines
@@ -36,26 +34,8 @@ from map_reduce.mrjob.util import log_to_null, log_to_stream, to_lines
 if TYPE_CHECKING:
     from map_reduce.mrjob.runner import MRJobRunner
 
+
 EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
-
-
-@dataclass
-class InstanceState:
-    """The state of an instance, in a single attribute: all other names are free for the program.
-
-    Attributes:
-        task: the instance's task, or None in the script.
-        arguments: its command line.
-        file_dests: the options that name files, by their names in ``options``.
-        foreign_options: given options that are for Hadoop and others.
-        streams: the streams that a test has set.
-    """
-
-    task: TaskPlace | None
-    arguments: list[str]
-    file_dests: set[str] = field(default_factory=set)
-    foreign_options: list[str] = field(default_factory=list)
-    streams: dict[str, Any] = field(default_factory=dict)
 
 
 class MRJob:
@@ -93,7 +73,7 @@ class MRJob:
     LIBJARS: Sequence[str] = ()
 
     def __init__(self, args: Sequence[str] | None = None) -> None:
-        self._mrjob = InstanceState(PLACE.get(), [*(sys.argv[1:] if args is None else args)])
+        self._mrjob = InstanceState(CURRENT_TASK.get(), [*(sys.argv[1:] if args is None else args)])
         self.arg_parser = argparse.ArgumentParser(
             usage="%(prog)s [options] [FILE ...]", add_help=False, allow_abbrev=False
         )
@@ -102,8 +82,6 @@ class MRJob:
             self.arg_parser.error = _raise_value_error  # type: ignore[method-assign]
         self.load_args(self._mrjob.arguments)
 
-    # ------------------------------------------------------------------ options
-
     def configure_args(self) -> None:
         """Define the options. Programs add their own after calling this method."""
         add_options(self.arg_parser)
@@ -111,7 +89,7 @@ class MRJob:
     def load_args(self, args: Sequence[str]) -> None:
         """Parse the command line into ``self.options``."""
         known = self.arg_parser._option_string_actions
-        own, self._mrjob.foreign_options = without_foreign(args, known)
+        own, self._mrjob.foreign_options = split_foreign(args, known)
         self.options = self.arg_parser.parse_intermixed_args(own)
         if self.options.help:
             self.arg_parser.print_help()
@@ -122,7 +100,7 @@ class MRJob:
         self.options.step_num = task.step
         setattr(self.options, f"run_{task.role}", True)
         for dest in self._mrjob.file_dests:
-            setattr(self.options, dest, _placed(getattr(self.options, dest), task.files))
+            setattr(self.options, dest, _localize_paths(getattr(self.options, dest), task.files))
 
     def add_passthru_arg(self, *names: str, **details: Any) -> None:
         """Add an option, as ``ArgumentParser.add_argument`` does. Tasks get it too."""
@@ -149,17 +127,15 @@ class MRJob:
         options = self.options
         return bool(options.run_mapper or options.run_combiner or options.run_reducer)
 
-    # ------------------------------------------------------------------ parts of the program
-
     def steps(self) -> list[MRStep]:
         """The steps; by default a single one with the functions of the class."""
         if hasattr(self, "spark"):
             SparkStep()  # raises an error that says what it needs
-        given = {name: getattr(self, name) for name in FUNCTIONS if hasattr(self, name)}
-        for name in given:
+        functions = {name: getattr(self, name) for name in FUNCTIONS if hasattr(self, name)}
+        for name in functions:
             if name.endswith(("_cmd", "_pre_filter")):
-                given[name] = given[name]()
-        return [MRStep(**given)] if given else []
+                functions[name] = functions[name]()
+        return [MRStep(**functions)] if functions else []
 
     def input_protocol(self) -> LineProtocol:
         """An instance of INPUT_PROTOCOL."""
@@ -226,11 +202,11 @@ class MRJob:
         return self._beside_program(self.FILES, "FILES")
 
     def dirs(self) -> list[str]:
-        """The same for DIRS."""
+        """DIRS with full paths, unless the program overrides this."""
         return self._beside_program(self.DIRS, "DIRS")
 
     def archives(self) -> list[str]:
-        """The same for ARCHIVES."""
+        """ARCHIVES with full paths, unless the program overrides this."""
         return self._beside_program(self.ARCHIVES, "ARCHIVES")
 
     def _beside_program(self, paths: Sequence[str], name: str) -> list[str]:
@@ -247,8 +223,6 @@ class MRJob:
             return inspect.getsourcefile(cls)
         except (OSError, TypeError):
             return None
-
-    # ------------------------------------------------------------------ in a task
 
     def increment_counter(self, group: str, counter_name: str, amount: int = 1) -> None:
         """Add to a counter. ``runner.counters()`` has the totals, by group and name."""
@@ -272,8 +246,6 @@ class MRJob:
         """Report to Hadoop, or to a test."""
         self.stderr.write(f"reporter:{text}\n".encode())
         self.stderr.flush()
-
-    # ------------------------------------------------------------------ running
 
     @classmethod
     def run(cls) -> None:
@@ -332,8 +304,6 @@ class MRJob:
             else:
                 log_to_stream(name, stream, debug=verbose)
 
-    # ------------------------------------------------------------------ running a single task
-
     def run_mapper(self, step_num: int = 0) -> None:
         """Map the lines of standard input, and write to standard output."""
         step = self.steps()[step_num]
@@ -341,11 +311,11 @@ class MRJob:
         if step["mapper_raw"] is not None:
             raw = ScriptRawMapper(step, *protocols)
             path, uri = self.options.args
-            self._write(whole_task(raw, raw.feed_file(path, uri)))
+            self._write(run_stage(raw, raw.feed_file(path, uri)))
             return
         stage = mapper_stage(step, *protocols)
-        fed = chain.from_iterable(map(stage.feed, self._lines()))
-        self._write(whole_task(stage, fed))
+        outputs = chain.from_iterable(map(stage.feed, self._lines()))
+        self._write(run_stage(stage, outputs))
 
     def run_combiner(self, step_num: int = 0) -> None:
         """Combine the lines of standard input, in which equal keys are neighbours."""
@@ -360,9 +330,9 @@ class MRJob:
         if not step.has(role):
             raise ValueError(f"step {step_num} has no {role}")
         stage = key_stage(role, step, *self.pick_protocols(step_num, role))
-        by_key = groupby(map(pair_of, self._lines()), itemgetter(0))
-        taken = (stage.take(line_of(*pair) for pair in pairs) for _, pairs in by_key)
-        self._write(whole_task(stage, chain.from_iterable(taken)))
+        by_key = groupby(map(split_line, self._lines()), itemgetter(0))
+        outputs = (stage.take(join_line(*pair) for pair in pairs) for _, pairs in by_key)
+        self._write(run_stage(stage, chain.from_iterable(outputs)))
 
     def _lines(self) -> Iterator[bytes]:
         return (line.rstrip(b"\r\n") for line in self.stdin)
@@ -371,8 +341,6 @@ class MRJob:
         for line in lines:
             self.stdout.write(line + b"\n")
         self.stdout.flush()
-
-    # ------------------------------------------------------------------ tests
 
     def sandbox(self, stdin: Any = None, stdout: Any = None, stderr: Any = None) -> MRJob:
         """Make the instance read and write these binary files, for a test. By default they are
@@ -407,7 +375,7 @@ class MRJob:
         return getattr(stream, "buffer", stream)
 
 
-def _placed(value: Any, files: Mapping[str, str]) -> Any:
+def _localize_paths(value: Any, files: Mapping[str, str]) -> Any:
     if isinstance(value, list):
         return [files.get(path, path) for path in value]
     return files.get(value, value)

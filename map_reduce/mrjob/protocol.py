@@ -16,6 +16,8 @@ import msgspec
 
 TAB = b"\t"
 
+_quickly_loaded = msgspec.json.Decoder().decode
+
 
 class LineProtocol(Protocol):
     """The methods of every protocol."""
@@ -48,9 +50,6 @@ class _KeyAndValue:
 
     def _dumped(self, value: Any) -> bytes:
         raise NotImplementedError
-
-
-_quickly_loaded = msgspec.json.Decoder().decode
 
 
 class _Json:

@@ -2,13 +2,6 @@
 
 The output is written to files in a folder, as on Hadoop: that of ``--output-dir``, or one that is
 deleted after the runner's ``with`` block.
-
-Shell commands are a program, too, like in Hadoop streaming::
-
-    map-reduce run access.tsv --mapper 'cut -f1' --reducer 'uniq -c'
-
-gives the output of ``cut -f1 access.tsv | sort | uniq -c``, with the mapper on all workers. The
-reducer gets lines that are equal up to their first tab one after another.
 """
 
 from __future__ import annotations
@@ -16,46 +9,40 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import shlex
 import shutil
 import sys
 import tempfile
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.client.inputs.kinds import local_path, matches
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.job import Files, Options, WholeFiles
-from map_reduce.mrjob.commands import SentFiles, SetupCommands
-from map_reduce.mrjob.compat import jobconf_from_dict, variables_of
-from map_reduce.mrjob.job import MRJob
-from map_reduce.mrjob.options import (
-    CLUSTERS,
-    EMBEDDED,
-    check_foreign,
-    conf_of,
-    joined_variables,
-    paths_of,
-    settings_of,
-)
+from map_reduce.mrjob.compat import jobconf_from_dict, jobconf_to_env
+from map_reduce.mrjob.conf import merge_variables, read_conf
+from map_reduce.mrjob.instance import InstanceState
+from map_reduce.mrjob.options import CLUSTERS, EMBEDDED, check_foreign, parse_settings, split_paths
+from map_reduce.mrjob.program import Program, SteppedJob
 from map_reduce.mrjob.protocol import has_keys
+from map_reduce.mrjob.setup_commands import SetupCommands
 from map_reduce.mrjob.step import MRStep
 from map_reduce.mrjob.tasks import (
-    FileRun,
-    MapRun,
-    Program,
-    ReduceRun,
+    FileLineMapper,
     StepFunction,
+    StepMapper,
     StepPlan,
-    WholeFileRun,
-    first_of,
-    unbundled,
-    uri_of,
+    StepReducer,
+    WholeFileMapper,
+    concatenate_bundles,
+    pair_key,
+    to_uri,
 )
+from map_reduce.mrjob.uploads import UploadedFiles
+from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
 from map_reduce.util.redaction import public_name
 
@@ -65,23 +52,54 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+
 PART = "part-00000"
+
+
 STANDARD_INPUT = "/dev/stdin"
+
+
 CHUNK_BYTES = 1 << 16
+
 
 WHOLE_TASK_S_MAX = 86_400.0
 """The time limit for commands, and for reducers that get all input in one call."""
 
 
+class RunnableJob(SteppedJob, Protocol):
+    """The parts of ``MRJob`` that a runner uses."""
+
+    options: Namespace
+    _mrjob: InstanceState
+
+    def jobconf(self) -> dict[str, Any]: ...
+
+    def sort_values(self) -> bool | None: ...
+
+    def files(self) -> list[str]: ...
+
+    def dirs(self) -> list[str]: ...
+
+    def archives(self) -> list[str]: ...
+
+    def libjars(self) -> list[str]: ...
+
+    def partitioner(self) -> str | None: ...
+
+    def hadoop_input_format(self) -> str | None: ...
+
+    def hadoop_output_format(self) -> str | None: ...
+
+
 class MRJobRunner:
     """One run of a program, created by ``make_runner``."""
 
-    def __init__(self, job: MRJob, server: ServerInterface | None = None) -> None:
+    def __init__(self, job: RunnableJob, server: ServerInterface | None = None) -> None:
         """``server``: the cluster to use, or None for the one that the options name."""
         self._job = job
-        self._given = server
+        self._given_server = server
         self._options = job.options
-        self._conf = conf_of(job.options.runner, job.options.conf_paths)
+        self._conf = read_conf(job.options.runner, job.options.conf_paths)
         self._label = job.options.label or self._conf.label or type(job).__name__
         self._folder = ""  # for the output, and for intermediate files
         self._output = ""
@@ -109,24 +127,24 @@ class MRJobRunner:
                 own type.
         """
         job, options = self._job, self._options
-        if told := check_foreign([*job._mrjob.foreign_options, *_foreign_settings(job)]):
-            log.warning("%s", told)
-        if self._conf.told:
-            log.warning("options without effect: %s", self._conf.told)
+        if warning := check_foreign([*job._mrjob.foreign_options, *_foreign_settings(job)]):
+            log.warning("%s", warning)
+        if self._conf.ignored:
+            log.warning("options without effect: %s", self._conf.ignored)
         if not (steps := job.steps()):
             raise ConfigError(f"{type(job).__name__} has no steps: define a mapper or a reducer")
-        self._output = options.output_dir or self._made_folder("output")
-        place = place_of(self._output)
-        place.check()
+        self._output = options.output_dir or self._temporary_path("output")
+        destination = place_of(self._output)
+        destination.check()
         with contextlib.ExitStack() as until_done:
-            server = self._given or until_done.enter_context(self._server())
-            made = None
+            server = self._given_server or until_done.enter_context(self._server())
+            handle = None
             for number, step in enumerate(steps):
                 log.info("running step %d of %d", number + 1, len(steps))
-                made = self._run_step(server, number, step, len(steps), made)
-            assert made is not None
-            self._write(made, place)
-        self._tell_counters()
+                handle = self._run_step(server, number, step, len(steps), handle)
+            assert handle is not None
+            self._write(handle, destination)
+        self._log_counters()
 
     def cat_output(self) -> Iterator[bytes]:
         """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
@@ -151,8 +169,6 @@ class MRJobRunner:
     def get_output_dir(self) -> str:
         return self._output
 
-    # ------------------------------------------------------------------ choosing the cluster
-
     def _server(self) -> ServerInterface:
         where, options = self._options.runner, self._options
         details = {"quiet": options.quiet, "slots": options.num_cores or self._conf.num_cores}
@@ -170,12 +186,10 @@ class MRJobRunner:
             )
         return server
 
-    def _made_folder(self, name: str) -> str:
+    def _temporary_path(self, name: str) -> str:
         """A folder that is deleted after the run."""
         self._folder = self._folder or tempfile.mkdtemp(prefix="map-reduce-mrjob-")
         return os.path.join(self._folder, name)
-
-    # ------------------------------------------------------------------ a step
 
     def _run_step(
         self,
@@ -183,30 +197,30 @@ class MRJobRunner:
         number: int,
         step: MRStep,
         steps: int,
-        before: JobHandle | None,
+        previous: JobHandle | None,
     ) -> JobHandle:
         job, options = self._job, self._options
         settings = {
             **self._conf.jobconf,
             **job.jobconf(),
-            **settings_of(options.jobconf, "--jobconf"),
+            **parse_settings(options.jobconf, "--jobconf"),
             **step.jobconf,
         }
         plan = self._plan(number, step, settings)
         program = self._program(server, settings)
-        data, map_ = self._input(server, program, plan, step, before)
+        data, map_ = self._input(server, program, plan, step, previous)
         sorts = bool(job.sort_values())
         handle = server.startup(
             data,
             map_,
-            StepFunction(program, plan, ReduceRun) if plan.reduces else unbundled,
+            StepFunction(program, plan, StepReducer) if plan.reduces else concatenate_bundles,
             name=self._name(number, steps),
-            options=_options_of(step, plan, settings, bool(program.setup)),
+            options=_job_options(step, plan, settings, bool(program.setup)),
             sort=True,
-            sort_values=first_of if plan.keyless and not sorts else sorts and plan.reduces,
+            sort_values=pair_key if plan.keyless and not sorts else sorts and plan.reduces,
         )
-        if before is not None:
-            before.release()
+        if previous is not None:
+            previous.release()
         handle.wait()
         counted: dict[str, dict[str, int]] = {}
         for name, count in handle.counters.items():
@@ -234,23 +248,21 @@ class MRJobRunner:
         job, options, conf = self._job, self._options, self._conf
         files = [*conf.upload_files, *conf.py_files, *job.files()]
         setup = SetupCommands([*conf.setup, *options.setup], options.sh_bin or conf.sh_bin)
-        sent = SentFiles(
-            [*files, *paths_of(options.files), *paths_of(options.py_files)],
-            [*conf.upload_dirs, *job.dirs(), *paths_of(options.dirs)],
-            [*conf.upload_archives, *job.archives(), *paths_of(options.archives)],
-            _named_by_options(job),
+        uploads = UploadedFiles(
+            [*files, *split_paths(options.files), *split_paths(options.py_files)],
+            [*conf.upload_dirs, *job.dirs(), *split_paths(options.dirs)],
+            [*conf.upload_archives, *job.archives(), *split_paths(options.archives)],
+            _option_files(job),
             setup,
             in_place=server.runs_here,
         )
         named = {"mapreduce.job.name": self._name(0, 1), "mapreduce.job.id": self._key, **settings}
-        cmdenv = joined_variables(conf.cmdenv, settings_of(options.cmdenv, "--cmdenv"))
-        variables = {**variables_of(named), **cmdenv}
-        return Program(type(job), job._mrjob.arguments, sent, variables, setup)
+        cmdenv = merge_variables(conf.cmdenv, parse_settings(options.cmdenv, "--cmdenv"))
+        variables = {**jobconf_to_env(named), **cmdenv}
+        return Program(type(job), job._mrjob.arguments, uploads, variables, setup)
 
     def _name(self, number: int, steps: int) -> str:
         return f"{self._label} ({number + 1} of {steps})" if steps > 1 else str(self._label)
-
-    # ------------------------------------------------------------------ input and output
 
     def _input(
         self,
@@ -258,28 +270,34 @@ class MRJobRunner:
         program: Program,
         plan: StepPlan,
         step: MRStep,
-        before: JobHandle | None,
+        previous: JobHandle | None,
     ) -> tuple[Any, StepFunction]:
         """The input of the step, and the map function for it."""
-        if before is not None:
-            return before, StepFunction(program, plan, MapRun)
+        if previous is not None:
+            return previous, StepFunction(program, plan, StepMapper)
         paths = self._paths()
         if step["mapper_raw"] is not None:
-            whole = StepFunction(program, plan, WholeFileRun)
+            whole = StepFunction(program, plan, WholeFileMapper)
             if server.runs_here and not any(map(is_address, paths)):
                 return dict(enumerate(paths)), whole
             return WholeFiles(*paths, binary=True), whole
-        names = (public_name(path) if is_address(path) else uri_of(path) for path in paths)
+        names = (public_name(path) if is_address(path) else to_uri(path) for path in paths)
         order = {name: number for number, name in enumerate(names)}
-        return Files(*paths, errors="surrogateescape"), StepFunction(program, plan, FileRun, order)
+        return Files(*paths, errors="surrogateescape"), StepFunction(
+            program, plan, FileLineMapper, order
+        )
 
     def _paths(self) -> list[str]:
-        return [path for given in self._options.args or ["-"] for path in self._files_of(given)]
+        return [
+            path
+            for argument in self._options.args or ["-"]
+            for path in self._expand_input(argument)
+        ]
 
-    def _files_of(self, given: str) -> Sequence[str]:
-        if given == "-":
+    def _expand_input(self, argument: str) -> Sequence[str]:
+        if argument == "-":
             return [self._standard_input()]
-        path = os.path.expandvars(local_path(given))
+        path = os.path.expandvars(local_path(argument))
         if is_address(path):
             return [path]
         if os.path.isdir(path):
@@ -293,45 +311,45 @@ class MRJobRunner:
             if sys.stdin.isatty():
                 log.info("reading standard input, because no file is named; Ctrl-D ends it")
             return STANDARD_INPUT
-        path = self._made_folder("stdin")
+        path = self._temporary_path("stdin")
         with open(path, "wb") as file:
             file.writelines(streams["stdin"])
         return path
 
-    def _write(self, made: JobHandle, place: Destination) -> None:
+    def _write(self, handle: JobHandle, destination: Destination) -> None:
         """Write the lines of the last step to a file."""
-        with place:
-            with open(place.new(PART), "wb") as file:
-                for _, lines in made.stream():
+        with destination:
+            with open(destination.new(PART), "wb") as file:
+                for _, lines in handle.stream():
                     file.write(b"\n".join([*lines, b""]))
-            place.complete(PART)
-            self._written = place.publish()
+            destination.complete(PART)
+            self._written = destination.publish()
 
-    def _tell_counters(self) -> None:
+    def _log_counters(self) -> None:
         for number, counted in enumerate(self._counters, 1):
             for group, names in counted.items():
                 for name, count in names.items():
                     log.info("step %d counted %s, %s: %d", number, group, name, count)
 
 
-def _foreign_settings(job: MRJob) -> list[str]:
+def _foreign_settings(job: RunnableJob) -> list[str]:
     """The Hadoop settings of the program's class, by their names there."""
-    asked = {
+    settings = {
         "HADOOP_INPUT_FORMAT": job.hadoop_input_format(),
         "HADOOP_OUTPUT_FORMAT": job.hadoop_output_format(),
         "PARTITIONER": job.partitioner(),
         "LIBJARS": job.libjars(),
     }
-    return [name for name, value in asked.items() if value]
+    return [name for name, value in settings.items() if value]
 
 
-def _named_by_options(job: MRJob) -> Iterable[str]:
+def _option_files(job: RunnableJob) -> Iterable[str]:
     for dest in sorted(job._mrjob.file_dests):
         value = getattr(job.options, dest)
         yield from value if isinstance(value, list) else [value] if value is not None else []
 
 
-def _options_of(
+def _job_options(
     step: MRStep, plan: StepPlan, settings: Mapping[str, Any], sets_up: bool
 ) -> Options:
     timeout_ms = jobconf_from_dict(settings, "mapreduce.task.timeout")
@@ -342,16 +360,4 @@ def _options_of(
     return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)
 
 
-# ------------------------------------------------------------------ commands as a job
-
-
-COMMANDS = ("mapper", "combiner", "reducer")
-
-
-def named_files(options: Namespace) -> Iterable[str]:
-    """Scripts and other files below this folder that the commands name: nodes need them too."""
-    texts = [text for role in COMMANDS if (text := getattr(options, role))]
-    words = {os.path.normpath(word) for text in texts for word in shlex.split(text)}
-    for word in sorted(words):
-        if os.path.isfile(word) and not word.startswith(("/", "..")):
-            yield f"{word}#{word}"
+serve_former_names(__name__)

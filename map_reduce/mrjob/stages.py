@@ -1,41 +1,49 @@
-"""Defines the stages through which the lines of a task pass."""
+"""Defines the stages through which the lines of a task pass.
+
+The *stage* of a mapper gets one line at a time, that of a combiner or reducer one key at a
+time::
+
+    lines ─▶ [pre-filter] ─▶ mapper ─▶ lines ─▶ [combiner] ─▶ by key ─▶ [pre-filter] ─▶ reducer
+
+Between mapper and reducer, a line is a key and a value: the text before and after its first
+tab. The program's functions read and write lines through its protocols. Shell commands get
+unchanged lines.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
-from map_reduce.mrjob.commands import Command
+from map_reduce.mrjob.commands import ShellCommand
 from map_reduce.mrjob.protocol import TAB, TextValueProtocol
 from map_reduce.mrjob.step import MRStep
 
-# ------------------------------------------------------------------ stages
-
-
 Read = Callable[[bytes], tuple[Any, Any]]
+
+
 Write = Callable[[Any, Any], bytes]
+
 
 BytesPair = tuple[bytes, bytes | None]
 """The key and value of a line. The value is None if the line has no tab."""
 
 
-def pair_of(line: bytes) -> BytesPair:
+def split_line(line: bytes) -> BytesPair:
     """Split a line into key and value."""
     key, tab, value = line.partition(TAB)
     return key, value if tab else None
 
 
-def line_of(key: bytes, value: bytes | None) -> bytes:
+def join_line(key: bytes, value: bytes | None) -> bytes:
     """Join key and value to a line."""
     return key if value is None else key + TAB + value
 
 
-def lines_of(key: bytes, values: Iterable[bytes | None]) -> Iterable[bytes]:
+def join_lines(key: bytes, values: Iterable[bytes | None]) -> Iterable[bytes]:
     """The lines of a key."""
-    return (line_of(key, value) for value in values)
+    return (join_line(key, value) for value in values)
 
 
 class LineStage(Protocol):
@@ -58,37 +66,37 @@ class KeyStage(Protocol):
     def end(self) -> Iterable[bytes]: ...
 
 
-def whole_task(
-    stage: LineStage | KeyStage | ScriptRawMapper, fed: Iterable[bytes]
+def run_stage(
+    stage: LineStage | KeyStage | ScriptRawMapper, output: Iterable[bytes]
 ) -> Iterator[bytes]:
-    """All lines that a stage writes: at its start, for its input ``fed``, and at its end."""
+    """All lines that a stage writes: at its start, for its input ``output``, and at its end."""
     yield from stage.start()
-    yield from fed
+    yield from output
     yield from stage.end()
 
 
 def mapper_stage(step: MRStep, read: Read, write: Write) -> LineStage:
     """The stage of a step's mapper."""
     if step["mapper_cmd"] is not None:
-        return Command(step["mapper_cmd"])
+        return ShellCommand(step["mapper_cmd"])
     mapper = ScriptMapper(step, read, write)
     if step["mapper_pre_filter"] is None:
         return mapper
-    return Filtered(Command(step["mapper_pre_filter"], may_fail=True), mapper)
+    return ChainedStages(ShellCommand(step["mapper_pre_filter"], may_fail=True), mapper)
 
 
 def key_stage(role: str, step: MRStep, read: Read, write: Write) -> KeyStage:
     """The stage of a step's combiner or reducer."""
     if step[f"{role}_cmd"] is not None:
-        return Commanded(Command(step[f"{role}_cmd"]))
+        return LineReducer(ShellCommand(step[f"{role}_cmd"]))
     reducer = ScriptReducer(step, role, read, write)
     if step[f"{role}_pre_filter"] is None:
         return reducer
-    command = Command(step[f"{role}_pre_filter"], may_fail=True)
-    return Commanded(Filtered(command, Regrouped(reducer)))
+    command = ShellCommand(step[f"{role}_pre_filter"], may_fail=True)
+    return LineReducer(ChainedStages(command, KeyGrouper(reducer)))
 
 
-class _Functions:
+class _ScriptStage:
     """The functions of a role that are called at its start and end."""
 
     def __init__(self, step: MRStep, role: str, read: Read, write: Write) -> None:
@@ -98,17 +106,17 @@ class _Functions:
         self._write = write
 
     def start(self) -> Iterable[bytes]:
-        return self._written(self._init() if self._init else None)
+        return self._encode(self._init() if self._init else None)
 
     def end(self) -> Iterable[bytes]:
-        return self._written(self._final() if self._final else None)
+        return self._encode(self._final() if self._final else None)
 
-    def _written(self, pairs: Iterable[tuple[Any, Any]] | None) -> list[bytes]:
+    def _encode(self, pairs: Iterable[tuple[Any, Any]] | None) -> list[bytes]:
         write = self._write
         return [write(key, value) for key, value in pairs or ()]
 
 
-class ScriptMapper(_Functions):
+class ScriptMapper(_ScriptStage):
     """Runs ``mapper`` with its ``_init`` and ``_final``."""
 
     def __init__(self, step: MRStep, read: Read, write: Write) -> None:
@@ -117,14 +125,14 @@ class ScriptMapper(_Functions):
         self.reads_text = getattr(read, "__func__", None) is TextValueProtocol.read
 
     def feed(self, line: bytes) -> Iterable[bytes]:
-        return self._written(self._mapper(*self._read(line)))
+        return self._encode(self._mapper(*self._read(line)))
 
     def feed_text(self, line: str) -> Iterable[bytes]:
         """The same as :meth:`feed`, for a mapper that reads text."""
-        return self._written(self._mapper(None, line))
+        return self._encode(self._mapper(None, line))
 
 
-class ScriptRawMapper(_Functions):
+class ScriptRawMapper(_ScriptStage):
     """Runs ``mapper_raw`` with its ``_init`` and ``_final``."""
 
     def __init__(self, step: MRStep, read: Read, write: Write) -> None:
@@ -132,10 +140,10 @@ class ScriptRawMapper(_Functions):
         self._mapper = step["mapper_raw"]
 
     def feed_file(self, path: str, uri: str) -> Iterator[bytes]:
-        yield from self._written(self._mapper(path, uri))
+        yield from self._encode(self._mapper(path, uri))
 
 
-class Unchanged:
+class IdentityStage:
     """Passes lines on unchanged, for a step without a mapper."""
 
     def start(self) -> Iterable[bytes]:
@@ -148,7 +156,7 @@ class Unchanged:
         return ()
 
 
-class ScriptReducer(_Functions):
+class ScriptReducer(_ScriptStage):
     """Runs ``combiner`` or ``reducer`` with its ``_init`` and ``_final``."""
 
     def __init__(self, step: MRStep, role: str, read: Read, write: Write) -> None:
@@ -158,11 +166,11 @@ class ScriptReducer(_Functions):
     def take(self, lines: Iterable[bytes]) -> Iterable[bytes]:
         pairs = map(self._read, lines)
         key, first = next(pairs)
-        return self._written(self._reducer(key, chain((first,), (value for _, value in pairs))))
+        return self._encode(self._reducer(key, chain((first,), (value for _, value in pairs))))
 
 
-class Commanded:
-    """Uses a stage for lines as a reducer."""
+class LineReducer:
+    """Adapts a stage that takes single lines, such as a command, to serve as a reducer."""
 
     def __init__(self, lines: LineStage) -> None:
         self._lines = lines
@@ -173,27 +181,27 @@ class Commanded:
         return chain.from_iterable(map(self._lines.feed, lines))
 
 
-class Filtered:
+class ChainedStages:
     """Runs two stages one after another."""
 
-    def __init__(self, first: LineStage, then: LineStage) -> None:
+    def __init__(self, first: LineStage, second: LineStage) -> None:
         self._first = first
-        self._then = then
+        self._second = second
 
     def start(self) -> Iterable[bytes]:
-        return [*self._then.start(), *self._fed(self._first.start())]
+        return [*self._second.start(), *self._feed_second(self._first.start())]
 
     def feed(self, line: bytes) -> Iterable[bytes]:
-        return self._fed(self._first.feed(line))
+        return self._feed_second(self._first.feed(line))
 
     def end(self) -> Iterable[bytes]:
-        return [*self._fed(self._first.end()), *self._then.end()]
+        return [*self._feed_second(self._first.end()), *self._second.end()]
 
-    def _fed(self, lines: Iterable[bytes]) -> Iterable[bytes]:
-        return [made for line in lines for made in self._then.feed(line)]
+    def _feed_second(self, lines: Iterable[bytes]) -> Iterable[bytes]:
+        return [output for line in lines for output in self._second.feed(line)]
 
 
-class Regrouped:
+class KeyGrouper:
     """Calls a reducer for lines: neighbours with the same key are one call."""
 
     def __init__(self, reducer: KeyStage) -> None:
@@ -203,44 +211,15 @@ class Regrouped:
         self.start = reducer.start
 
     def feed(self, line: bytes) -> Iterable[bytes]:
-        key, _ = pair_of(line)
-        made = () if key == self._key else self._taken()
+        key, _ = split_line(line)
+        output = () if key == self._key else self._reduce_group()
         self._key = key
         self._lines.append(line)
-        return made
+        return output
 
     def end(self) -> Iterable[bytes]:
-        return [*self._taken(), *self._reducer.end()]
+        return [*self._reduce_group(), *self._reducer.end()]
 
-    def _taken(self) -> Iterable[bytes]:
+    def _reduce_group(self) -> Iterable[bytes]:
         lines, self._lines = self._lines, []
         return [*self._reducer.take(lines)] if lines else ()
-
-
-class TaskPlace(NamedTuple):
-    """The task for which an instance is created.
-
-    Attributes:
-        role: ``mapper``, ``combiner`` or ``reducer``.
-        step: the number of the step.
-        files: the places of files that options name, by their paths on the client.
-    """
-
-    role: str
-    step: int
-    files: Mapping[str, str]
-
-
-PLACE: ContextVar[TaskPlace | None] = ContextVar(
-    "the task of the instance being made", default=None
-)
-
-
-@contextmanager
-def making_for(place: TaskPlace) -> Iterator[None]:
-    """Instances that are created inside the ``with`` block belong to this task."""
-    token = PLACE.set(place)
-    try:
-        yield
-    finally:
-        PLACE.reset(token)

@@ -18,6 +18,9 @@ FUNCTIONS = (
 StepFailedException = MapReduceError
 """The exception that programs catch if a step fails."""
 
+INPUT, OUTPUT, GENERIC_ARGS = "<input>", "<output>", "<generic args>"
+"""Arguments of Java steps and Spark scripts."""
+
 
 class MRStep:
     """A step with a mapper, a combiner and a reducer, or some of these.
@@ -134,7 +137,3 @@ class SparkJarStep(SparkStep):
 
 class SparkScriptStep(SparkStep):
     """A script for Spark."""
-
-
-INPUT, OUTPUT, GENERIC_ARGS = "<input>", "<output>", "<generic args>"
-"""Arguments of Java steps and Spark scripts."""

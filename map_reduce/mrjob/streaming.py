@@ -1,19 +1,33 @@
-"""Runs shell commands as mapper and reducer, as Hadoop streaming does."""
+"""Runs shell commands as mapper and reducer, as Hadoop streaming does.
+
+The command::
+
+    map-reduce run access.tsv --mapper 'cut -f1' --reducer 'uniq -c'
+
+gives the output of ``cut -f1 access.tsv | sort | uniq -c``, with the mapper on all workers. The
+reducer gets lines that are equal up to their first tab one after another.
+"""
 
 from __future__ import annotations
 
+import os
+import shlex
 import sys
 from argparse import Namespace
+from collections.abc import Iterable
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.job import MRJob
-from map_reduce.mrjob.runner import COMMANDS, MRJobRunner, named_files
+from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.mrjob.step import MRStep
 
-TAKEN = {*COMMANDS, "many_reducers", "files", "address", "certs_folder", "output"}
-TAKEN |= {"on", "task_timeout"}
+COMMANDS = ("mapper", "combiner", "reducer")
+
+ACCEPTED_FLAGS = {*COMMANDS, "many_reducers", "files", "address", "certs_folder", "output"}
+ACCEPTED_FLAGS |= {"on", "task_timeout"}
 """The flags for such a job."""
+
 
 DEFAULTS = (None, False, "utf-8", "lines", "fail")
 """The default values of all other flags."""
@@ -42,7 +56,7 @@ def run_commands(options: Namespace) -> None:
         MapReduceError: as for any job.
     """
     for name, value in vars(options).items():
-        if name not in {*TAKEN, "command"} and value not in DEFAULTS:
+        if name not in {*ACCEPTED_FLAGS, "command"} and value not in DEFAULTS:
             raise ConfigError(
                 f"--{name.replace('_', '-')} works only with functions; --mapper, --combiner and "
                 "--reducer are commands that read and write lines"
@@ -66,3 +80,12 @@ def run_commands(options: Namespace) -> None:
             if options.output is None:
                 for chunk in runner.cat_output():
                     sys.stdout.buffer.write(chunk)
+
+
+def named_files(options: Namespace) -> Iterable[str]:
+    """Scripts and other files below this folder that the commands name: nodes need them too."""
+    texts = [text for role in COMMANDS if (text := getattr(options, role))]
+    words = {os.path.normpath(word) for text in texts for word in shlex.split(text)}
+    for word in sorted(words):
+        if os.path.isfile(word) and not word.startswith(("/", "..")):
+            yield f"{word}#{word}"

@@ -1,4 +1,4 @@
-"""Pickle the user's objects so that another process can load them.
+"""Pickles the user's objects so that another process can load them.
 
 This extends cloudpickle with the following rules. ``pickle.loads`` opens all of it.
 
@@ -6,12 +6,12 @@ This extends cloudpickle with the following rules. ``pickle.loads`` opens all of
   they are sent **by value**: bytecode, definitions of classes, and the globals that they use. On a
   node they go into the ``__main__`` module, so that plain pickle finds them by name.
 - The user's other modules are **imported** on the node, from the sources that the client sends
-  before the functions (``shipping/functions.py``, ``arrival.py``). So their functions and classes are
+  before the functions (``shipping/bundle.py``, ``arrival.py``). So their functions and classes are
   sent by name.
 - Items, results and errors can be opened in processes without these modules: for example, another
   client can read an ended job's results. So objects of the user's modules are sent by name together
   with their definition, which is used if the process has no module of this name and file
-  (:func:`known`).
+  (``rebuild.find_or_define``).
 
 ========================== ==================================== ==================================
 pickler                    of ``__main__``                      of the user's other modules
@@ -19,40 +19,22 @@ pickler                    of ``__main__``                      of the user's ot
 :class:`Pickler`           by value                             by name
 :class:`DataPickler`       by value                             by name, with the definition
 :class:`ValuePickler`      by value                             by value
-``shipping/functions.py``     by value                             by name, and noted down
+``shipping/bundle.py``     by value                             by name, and recorded
 ========================== ==================================== ==================================
 
-``objects.py`` says which modules are the user's own.
+``ownership.py`` says which modules are the user's own. ``legacy.py`` keeps the pickles of earlier
+versions loadable.
 """
 
 from __future__ import annotations
 
-from map_reduce.pickling.rebuild import HERE
+from map_reduce.pickling import legacy
+from map_reduce.pickling.constants import PROTOCOL, STREAM_PATHS
+from map_reduce.pickling.process_state import HERE
 
-TYPE_CHECKING = False  # as in ``util/environment.py``
-if TYPE_CHECKING:
-    from typing import Any
+__all__ = ["HERE", "PROTOCOL", "STREAM_PATHS", "dumps"]
 
-    from map_reduce.pickling.pickler import DataPickler, Pickler, ValuePickler, dump_bytes
-
-__all__ = ["HERE", "PROTOCOL", "DataPickler", "Pickler", "ValuePickler", "dump_bytes", "dumps"]
-
-PROTOCOL = 5
-
-STREAM_PATHS = (
-    *("/dev/stdout", "/dev/stderr"),
-    *("/dev/fd/1", "/dev/fd/2", "/proc/self/fd/1", "/proc/self/fd/2"),
-)
-"""Workers look for these in the pickled functions (``workers/stream_pipes.py``)."""
-
-
-def __getattr__(name: str) -> Any:
-    # Import the picklers late, because most worker processes only load pickles.
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from map_reduce.pickling import pickler
-
-    return getattr(pickler, name)
+legacy.install_finder()
 
 
 def dumps(value: object) -> bytes:
@@ -63,6 +45,7 @@ def dumps(value: object) -> bytes:
         Exception: objects that do not pickle raise many kinds, and a user's own ``__reduce__`` or
             ``__getstate__`` can raise anything.
     """
+    # Late, because most worker processes only load pickles.
     from map_reduce.pickling.pickler import DataPickler, Pickler, dump_bytes
 
     return dump_bytes(value, DataPickler if HERE.is_worker else Pickler)

@@ -19,13 +19,18 @@ from map_reduce.errors import (
     give_attributes,
     made,
 )
-from map_reduce.pickling import PROTOCOL
+from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import Pickler
 
 BYTES_MAX = 1 << 20
 """The limit for a pickled exception. Larger ones are sent in parts of up to ``PART_BYTES_MAX``."""
 
 PART_BYTES_MAX = 1 << 16
+
+_PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
+
+Chain = tuple[BaseException | None, BaseException | None, bool]
+"""``__cause__``, ``__context__`` and ``__suppress_context__``."""
 
 
 def pickled(error: BaseException) -> bytes:
@@ -35,14 +40,14 @@ def pickled(error: BaseException) -> bytes:
     """
     if not isinstance(error, Exception):
         return b""
-    for kind in (_Whole, _InParts):
-        data = _dumped(kind, error)
+    for kind in (_ExceptionPickler, _PartialExceptionPickler):
+        data = _try_pickle(kind, error)
         if data is not None and len(data) <= BYTES_MAX and _is_loadable(data, type(error)):
             return data
     return b""
 
 
-def _dumped(kind: type[_Whole], value: Any) -> bytes | None:
+def _try_pickle(kind: type[_ExceptionPickler], value: Any) -> bytes | None:
     with io.BytesIO() as file:
         try:
             kind(file, protocol=PROTOCOL).dump(value)
@@ -54,79 +59,73 @@ def _dumped(kind: type[_Whole], value: Any) -> bytes | None:
 def _is_loadable(data: bytes, kind: type) -> bool:
     try:
         return type(pickle.loads(data)) is kind
-    except Exception:  # noqa: BLE001  as above
+    except Exception:  # noqa: BLE001  user classes can raise anything
         return False
 
 
-_OWN_WAYS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
-
-
-class _Whole(Pickler):
+class _ExceptionPickler(Pickler):
     """Pickles exceptions with all their attributes, and in their own way if they have one."""
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, BaseException):
             return super().reducer_override(value)
-        if any(_is_of_python(type(value), way) for way in _OWN_WAYS):
-            own = value.__reduce_ex__(PROTOCOL)
-            if isinstance(own, tuple) and len(own) <= 3:
-                make, arguments, *own_state = own
-                return make, arguments, (own_state, _chain_of(value)), None, None, restore_own
-            return own
-        state = attributes_of(value), _chain_of(value)
+        if any(_is_defined_in_python(type(value), method) for method in _PICKLE_METHODS):
+            reduction = value.__reduce_ex__(PROTOCOL)
+            if isinstance(reduction, tuple) and len(reduction) <= 3:
+                make, arguments, *own_state = reduction
+                return make, arguments, (own_state, _get_chain(value)), None, None, restore_own
+            return reduction
+        state = attributes_of(value), _get_chain(value)
         return made, (type(value), value.args), state, None, None, restore
 
 
-class _InParts(_Whole):
+class _PartialExceptionPickler(_ExceptionPickler):
     """Pickles only the parts of an exception that can be pickled and are small."""
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, BaseException):
             return super().reducer_override(value)
-        cause, context, suppressed = _chain_of(value)
-        arguments = tuple(part if _travels(part) else errors.shown(part) for part in value.args)
-        attributes = {name: of for name, of in attributes_of(value).items() if _travels(of)}
+        cause, context, suppressed = _get_chain(value)
+        arguments = tuple(part if _is_sendable(part) else errors.shown(part) for part in value.args)
+        attributes = {
+            name: attribute
+            for name, attribute in attributes_of(value).items()
+            if _is_sendable(attribute)
+        }
         chain = cause, None if cause or suppressed else context, suppressed
         return made, (type(value), arguments), (attributes, chain), None, None, restore
 
 
-def _chain_of(error: BaseException) -> Chain:
+def _get_chain(error: BaseException) -> Chain:
     return error.__cause__, error.__context__, error.__suppress_context__
 
 
-def _is_of_python(kind: type, name: str) -> bool:
+def _is_defined_in_python(kind: type, name: str) -> bool:
     """Whether a class statement defined this method of the class, and not Python itself."""
     base = next((base for base in kind.__mro__ if name in vars(base)), object)
     return bool(base.__flags__ & OF_PYTHON)
 
 
-def _travels(part: Any) -> bool:
-    data = _dumped(_Whole, part)
+def _is_sendable(part: Any) -> bool:
+    data = _try_pickle(_ExceptionPickler, part)
     return data is not None and len(data) <= PART_BYTES_MAX and _is_loadable(data, type(part))
-
-
-# ------------------------------------------------------------------ exceptions from ``exceptions.py``
-
-
-Chain = tuple[BaseException | None, BaseException | None, bool]
-"""``__cause__``, ``__context__`` and ``__suppress_context__``."""
 
 
 def restore(error: BaseException, state: tuple[dict[str, Any], Chain]) -> None:
     """Give a recreated exception its attributes and its chain."""
     attributes, chain = state
-    _link(error, chain)
+    _set_chain(error, chain)
     give_attributes(error, attributes)
 
 
 def restore_own(error: BaseException, state: tuple[list[Any], Chain]) -> None:
-    """The same for an exception with its own way to be pickled, as pickle does it."""
-    own, chain = state
-    _link(error, chain)
-    if own and own[0] is not None:
-        error.__setstate__(own[0])
+    """Restore an exception that defines its own pickling, as pickle does, and set its chain."""
+    reduction, chain = state
+    _set_chain(error, chain)
+    if reduction and reduction[0] is not None:
+        error.__setstate__(reduction[0])
 
 
-def _link(error: BaseException, chain: Chain) -> None:
+def _set_chain(error: BaseException, chain: Chain) -> None:
     for name, link in zip(("__cause__", "__context__", "__suppress_context__"), chain, strict=True):
         object.__setattr__(error, name, link)

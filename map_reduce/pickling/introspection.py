@@ -1,4 +1,4 @@
-"""What a function uses, and where it is defined.
+"""Inspects functions and classes: what they use, and where they are defined.
 
 cloudpickle knows the same. But most small jobs consist of plain functions, and importing it takes
 as long as everything else that is done to send them.
@@ -7,50 +7,76 @@ as long as everything else that is done to send them.
 from __future__ import annotations
 
 import dis
+import functools
 import opcode
 import sys
 import types
-from collections.abc import Iterable, Mapping
+import typing
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
+
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
     machinery = Late("cloudpickle.cloudpickle")
 
-_GLOBAL = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}
-_known: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
+if TYPE_CHECKING:
+    import inspect
+
+    from cloudpickle import cloudpickle as machinery
+else:
+    inspect = Late("inspect")
+    machinery = Late("cloudpickle.cloudpickle")
+
+if typing.TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+else:
+    machinery = Late("cloudpickle.cloudpickle")
 
 
-def globals_of(code: types.CodeType) -> Mapping[str, None]:
+_GLOBAL_OPCODES = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}
+
+
+_global_names_cache: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
+
+HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
+"""Annotations are evaluated on access."""
+
+_DISPATCHER = functools.singledispatch(lambda value: value).__code__  # type: ignore[attr-defined]
+
+
+def global_names(code: types.CodeType) -> Mapping[str, None]:
     """Return the names of the globals that this code uses, and all code inside it."""
-    names = _known.get(code)
+    names = _global_names_cache.get(code)
     if names is None:
-        used = (one.argval for one in dis.get_instructions(code) if one.opcode in _GLOBAL)
+        used = (
+            item.argval for item in dis.get_instructions(code) if item.opcode in _GLOBAL_OPCODES
+        )
         names = dict.fromkeys(used)
         for constant in code.co_consts:
             if isinstance(constant, types.CodeType):
-                names |= globals_of(constant)
-        _known[code] = names
+                names |= global_names(constant)
+        _global_names_cache[code] = names
     return names
 
 
-def place_of(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:
+def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:
     """Return the module that has a function, class or other object under its name, and that name;
     None if there is none, or if it is ``__main__``."""
-    home = getattr(value, "__module__", None)
+    module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
-    if home is None or name is None:
+    if module_name is None or name is None:
         return machinery._lookup_module_and_qualname(value, name)  # type: ignore[no-any-return]
-    module = None if home == "__main__" else sys.modules.get(home)
-    found: Any = module
+    module = None if module_name == "__main__" else sys.modules.get(module_name)
+    target: Any = module
     for part in name.split("."):
-        found = getattr(found, part, None)
-    return (module, name) if module is not None and found is value else None
+        target = getattr(target, part, None)
+    return (module, name) if module is not None and target is value else None
 
 
 def is_sent_by_value(module: types.ModuleType) -> bool:
@@ -58,7 +84,75 @@ def is_sent_by_value(module: types.ModuleType) -> bool:
     return "cloudpickle" in sys.modules and machinery._is_registered_pickle_by_value(module)
 
 
-def submodules_of(code: types.CodeType, uses: Iterable[Any]) -> list[types.ModuleType]:
+def used_submodules(code: types.CodeType, uses: Iterable[Any]) -> list[types.ModuleType]:
     """Return the modules that the code reaches as attributes of the packages that it uses."""
-    packages = [one for one in uses if isinstance(one, types.ModuleType)]
+    packages = [item for item in uses if isinstance(item, types.ModuleType)]
     return machinery._find_imported_submodules(code, packages) if packages else []
+
+
+def unwrap(function: Any) -> Any:
+    """Return what decorators have wrapped, as :func:`inspect.unwrap` does."""
+    return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+
+
+def get_static_attribute(kind: type, name: str) -> Any:
+    """Return the attribute that the class has, without calling its metaclass."""
+    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+
+
+def owning_module(namespace: Mapping[str, Any]) -> types.ModuleType | None:
+    """Return the module that has these globals."""
+    module = sys.modules.get(namespace.get("__name__", ""))
+    return module if getattr(module, "__dict__", None) is namespace else None
+
+
+def dispatch_implementations(function: Any) -> tuple[Any, dict[type, Any]] | None:
+    """Return the default implementation of a function with ``functools.singledispatch``, and the
+    others by type."""
+    if getattr(function, "__code__", None) is not _DISPATCHER:
+        return None
+    others = dict(function.registry)
+    return others.pop(object), others
+
+
+def get_annotations(value: Any) -> dict[str, Any]:
+    """Return the annotations of a function or a class itself, as far as they can be evaluated."""
+    if not HAS_LAZY_ANNOTATIONS:
+        attributes = (
+            vars(value) if isinstance(value, type) else {"__annotations__": value.__annotations__}
+        )
+        return dict(attributes.get("__annotations__") or {})
+    import annotationlib  # type: ignore[import-not-found,unused-ignore]
+
+    try:
+        return dict(annotationlib.get_annotations(value))
+    except Exception:  # noqa: BLE001  most often a name that only type checkers import
+        text = annotationlib.Format.STRING
+        return dict(annotationlib.get_annotations(value, format=text))
+
+
+def globals_in_annotations(
+    annotations: Mapping[str, Any], namespace: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the globals that annotations name in strings, which ``typing.get_type_hints`` looks
+    up."""
+    used = {}
+    for annotation in annotations.values():
+        for name in _names_in_annotation(annotation):
+            value = namespace.get(name)
+            if isinstance(value, type | types.ModuleType) or type(value).__module__ == "typing":
+                used[name] = value
+    return used
+
+
+def _names_in_annotation(annotation: Any) -> Iterator[str]:
+    if isinstance(annotation, typing.ForwardRef):
+        annotation = annotation.__forward_arg__
+    if isinstance(annotation, str):
+        try:
+            yield from compile(annotation, "<annotation>", "eval").co_names
+        except SyntaxError:
+            return
+    elif not isinstance(annotation, type):
+        for part in getattr(annotation, "__args__", ()):
+            yield from _names_in_annotation(part)

@@ -1,4 +1,4 @@
-"""Keep the identity of markers, such as ``DELETED = object()``, in all processes of a job.
+"""Keeps the identity of markers, such as ``DELETED = object()``, in all processes of a job.
 
 A marker is pickled with a token, and each process has one object for each token. Every ``object()``
 is a marker. An instance of a user's class is one if it was registered, and if its attributes are
@@ -17,13 +17,13 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
-from map_reduce.pickling import objects
+from map_reduce.pickling import objects, ownership
 
 ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 """Types whose values are immutable and contain no other objects."""
 
 INSTANCES_MAX = 1000
-"""The most instances of one class that a :class:`Registrar` registers. More are ordinary data."""
+"""The most instances of one class that a registrar registers. More are ordinary data."""
 
 PARTS_MAX = 100
 """The most objects in the attributes of a marker that has lists, dicts or sets."""
@@ -55,13 +55,13 @@ def is_marker(value: Any) -> bool:
     kind: Any = type(value)
     if kind is object or not is_marker_class(kind):
         return kind is object
-    state = _state_of(value)
+    state = _get_state(value)
     return _is_immutable(state) or (kind.__eq__ is object.__eq__ and _is_small_data(state))
 
 
 def has_containers(value: Any) -> bool:
     """Whether the object is a marker with a list, a dict or a set in its attributes."""
-    return type(value) is not object and is_marker(value) and not _is_immutable(_state_of(value))
+    return type(value) is not object and is_marker(value) and not _is_immutable(_get_state(value))
 
 
 @lru_cache(maxsize=1024)
@@ -70,20 +70,20 @@ def is_marker_class(kind: Any) -> bool:
     bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing")]
     return (
         kind in bases
-        and all(objects.is_own(sys.modules.get(base.__module__)) for base in bases)
-        and objects.base_of(kind) is object
+        and all(ownership.is_own(sys.modules.get(base.__module__)) for base in bases)
+        and objects.builtin_base(kind) is object
         and objects.has_default_pickling(kind)
         and not hasattr(kind, "__del__")
     )
 
 
-class Registrar:
+class MarkerRegistrar:
     """Registers the instances that compare by identity among the objects of a job's functions."""
 
     def __init__(self) -> None:
         self._counts: dict[type, int] = {}
 
-    def note(self, value: Any) -> None:
+    def consider(self, value: Any) -> None:
         """Register the object if it is such an instance."""
         kind: Any = type(value)
         if is_marker_class(kind) and (count := self._counts.get(kind, 0)) < INSTANCES_MAX:
@@ -94,68 +94,68 @@ class Registrar:
 
 def register_members(module: types.ModuleType) -> None:
     """Register the markers among the attributes of a module and of its classes."""
-    for _, value in _members_of(module):
+    for _, value in _iter_members(module):
         if type(value) is not object and is_marker(value):
             register(value)
 
 
 def register_by_name(module: types.ModuleType) -> None:
     """Register the markers of a module that only workers import. Their names are their tokens."""
-    for name, value in _members_of(module):
+    for name, value in _iter_members(module):
         if is_marker(value):
             register(value, f"{module.__name__}:{name}")
 
 
-def _members_of(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
+def _iter_members(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
     for name, value in [*vars(module).items()]:
         yield name, value
         if issubclass(type(value), type) and value.__module__ == module.__name__:
-            yield from ((f"{name}.{inner}", one) for inner, one in [*vars(value).items()])
+            yield from ((f"{name}.{inner}", member) for inner, member in [*vars(value).items()])
 
 
-def reduced(value: Any) -> Any:
+def reduce_marker(value: Any) -> Any:
     """Return how to pickle a marker; NotImplemented for an instance that is not one."""
     if type(value) is object:
         return load_object, (register(value),)
     token = TOKENS.get(id(value))
     if token is None or not is_marker(value):
         return NotImplemented
-    _, arguments, state, *_ = objects.reduced(value)
+    _, arguments, state, *_ = objects.reduce_object(value)
     return load_instance, (token, arguments, state)
 
 
 def load_object(token: str) -> Any:
     """Return this process's ``object()`` for the token."""
-    found = _registered(token)
-    if found is None:
+    marker = _find_or_import(token)
+    if marker is None:
         register(object(), token)
     return _objects[token]
 
 
 def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
     """Return this process's instance for the token, or a copy if its attributes differ."""
-    found = _registered(token)
-    if type(found) is arguments[1] and _is_same(_state_of(found), _flat(state)):
-        return found
-    made = objects.make(*arguments)
-    objects.fill(made, state)
-    if found is None:
-        register(made, token)
-    return made
+    marker = _find_or_import(token)
+    if type(marker) is arguments[1] and _is_same(_get_state(marker), _flatten(state)):
+        return marker
+    instance = objects.make_object(*arguments)
+    objects.fill_object(instance, state)
+    if marker is None:
+        register(instance, token)
+    return instance
 
 
-def _registered(token: str) -> Any:
+def _find_or_import(token: str) -> Any:
     module, _, name = token.partition(":")
     if name and token not in _objects:
         register_by_name(importlib.import_module(module))
     return _objects.get(token)
 
 
-def _state_of(value: Any) -> tuple[Any, ...]:
-    return _flat(objects.attributes_and_slots(value))
+def _get_state(value: Any) -> tuple[Any, ...]:
+    return _flatten(objects.attributes_and_slots(value))
 
 
-def _flat(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
+def _flatten(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
     return (*state[0].items(), *state[1].items())
 
 
@@ -170,18 +170,18 @@ def _is_small_data(state: tuple[Any, ...]) -> bool:
     return True
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def _is_same(first: Any, second: Any) -> bool:
     """Compare built-in data, including the types of its parts and the order of dicts."""
-    kind = type(one)
-    if kind is not type(other):
+    kind = type(first)
+    if kind is not type(second):
         return False
     if kind is dict:
-        return _is_same([*one.items()], [*other.items()])
+        return _is_same([*first.items()], [*second.items()])
     if kind in (set, frozenset):
-        return sorted(map(repr, one)) == sorted(map(repr, other))
+        return sorted(map(repr, first)) == sorted(map(repr, second))
     if kind in (tuple, list):
-        return len(one) == len(other) and all(map(_is_same, one, other))
-    return repr(one) == repr(other)
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    return repr(first) == repr(second)
 
 
 def _is_immutable(value: Any) -> bool:

@@ -1,4 +1,19 @@
-"""Sends the settings of the script's process to its workers."""
+"""Copies the settings of the script's process that affect results to the worker processes.
+
+Copied: ``sys.argv``; folders of the import path that the node lacks, to be searched last; the
+recursion limit; the longest int that can become text; the decimal context;
+``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; the default
+timeout of sockets; the limit of open files; the stack size of threads; numpy's error handling and
+print options; the options of pandas and matplotlib; the settings of Django; logging levels; and
+log handlers that write to standard output or error or, on the script's machine, to a file: each
+line is appended at once, so lines of several processes do not mix. Only modules that the script
+has loaded are checked.
+
+Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
+them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
+simulation twelve times. For the same reason, a seed that a module sets on import does not last
+here, and a generator in a global variable gets a new one.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +30,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from map_reduce.pickling.changes import when_imported
-from map_reduce.pickling.objects import is_own
-from map_reduce.pickling.rebuild import HERE
+from map_reduce.pickling.import_hooks import when_imported
+from map_reduce.pickling.ownership import is_own
+from map_reduce.pickling.process_state import HERE
 from map_reduce.util.environment import import_path
 from map_reduce.util.lazy import Late
 from map_reduce.util.machine import allow_open_files
@@ -31,24 +46,6 @@ if TYPE_CHECKING:
 else:
     logging = Late("logging")
     pickler = Late("map_reduce.pickling.pickler")
-
-
-# ----------------------------------------------------------------------
-# Copy settings of the script's process that change results to the worker processes.
-#
-# Copied: ``sys.argv``; folders of the import path that the node lacks, to be searched last; the
-# recursion limit; the longest int that can become text; the decimal context;
-# ``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; the default
-# timeout of sockets; the limit of open files; the stack size of threads; numpy's error handling and
-# print options; the options of pandas and matplotlib; the settings of Django; logging levels; and
-# log handlers that write to standard output or error or, on the script's machine, to a file: each
-# line is appended at once, so lines of several processes do not mix. Only modules that the script
-# has loaded are checked.
-#
-# Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
-# them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
-# simulation twelve times. For the same reason, a seed that a module sets on import does not last
-# here, and a generator in a global variable gets a new one.
 
 
 OWN_FRAMES = 100
@@ -66,215 +63,20 @@ _USUAL_WARNINGS = (
 )
 _STREAMS = ("stdout", "stderr")
 
-
-def _by_itself(value: Any) -> bytes:
-    return pickler.dump_bytes(value, pickler.Pickler)
-
-
-def settings_taken(pickled: Callable[[Any], bytes] = _by_itself) -> dict[str, Any]:
-    """Return the settings of this process as plain data, without those that have their usual
-    value.
-
-    Args:
-        pickled: pickles functions and filters, and notes the modules that they need.
-    """
-    found: dict[str, Any] = {
-        "argv": [str(argument) for argument in sys.argv],
-        "path": import_path(),
-        "logging": _logging(pickled),
-    }
-    if (django := _django(pickled)) is not None:
-        found["django"] = django
-    for name, (module, current, usual, _) in _SIMPLE.items():
-        if (value := current(pickled) if module in _SLOW else current()) != usual:
-            found[name] = value
-    return found
-
-
-def begin_settings(given: Mapping[str, Any]) -> None:
-    """Apply the settings that the user's modules can read on import."""
-    sys.argv[:] = given["argv"]
-    sys.path += [entry for entry in given["path"] if entry not in sys.path]
-
-
-def prepare_django(given: Mapping[str, Any]) -> None:
-    """Set up Django as the script has done, as soon as it is imported: models need that."""
-    if (told := given.get("django")) is not None:
-        when_imported({"django": partial(_set_up_django, *told)})
-
-
-def complete_settings(given: Mapping[str, Any]) -> None:
-    """Apply all other settings, even if the modules have changed them."""
-    for name, (module, _, usual, _) in _SIMPLE.items():
-        adopt = functools.partial(_adopt, name, given.get(name, usual))
-        if module in sys.modules:
-            adopt()
-        elif name in given and module in _SLOW:
-            when_imported({module: adopt})
-        elif name in given:
-            adopt()
-    _set_logging(given["logging"])
-
-
-def _adopt(name: str, wanted: Any, _: object = None) -> None:
-    _, current, _, change = _SIMPLE[name]
-    if current() != wanted:
-        change(wanted)
-
-
-@contextlib.contextmanager
-def own_randomness() -> Iterator[None]:
-    """Restore the random generators afterwards, because imported modules can seed them."""
-    random = sys.modules.get("random")
-    state = None if random is None else random.getstate()
-    try:
-        yield
-    finally:
-        if (random := sys.modules.get("random")) is not None:
-            random.seed() if state is None else random.setstate(state)
-        if (of_numpy := sys.modules.get("numpy.random")) is not None:
-            of_numpy.seed()
-
-
-# ------------------------------------------------------------- single settings
-
-
-def _decimal() -> tuple[Any, ...] | None:
-    if "decimal" not in sys.modules:
-        return None
-    import decimal
-
-    contexts = decimal.getcontext(), decimal.DefaultContext
-    told = tuple(_told(context) for context in contexts)
-    return None if told == (_USUAL_DECIMAL, _USUAL_DECIMAL) else told
-
-
 _USUAL_DECIMAL = (
     *(28, "ROUND_HALF_EVEN", -999999, 999999, 1, 0),
     ("DivisionByZero", "InvalidOperation", "Overflow"),
 )
 
-
-def _told(context: Any) -> tuple[Any, ...]:
-    traps = sorted(signal.__name__ for signal, trapped in context.traps.items() if trapped)
-    plain = context.prec, context.rounding, context.Emin, context.Emax
-    return (*plain, context.capitals, context.clamp, tuple(traps))
-
-
-def _set_decimal(told: tuple[Any, ...] | None) -> None:
-    import decimal
-
-    make: Callable[..., decimal.Context] = decimal.Context
-    current, default = (
-        make(*plain, flags=[], traps=[getattr(decimal, name) for name in traps])
-        for *plain, traps in told or (_USUAL_DECIMAL, _USUAL_DECIMAL)
-    )
-    decimal.setcontext(current)
-    for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"):
-        setattr(decimal.DefaultContext, name, getattr(default, name))
-
-
-def _csv() -> int:
-    csv = sys.modules.get("csv")
-    return _CSV_FIELD_MAX if csv is None else csv.field_size_limit()
-
-
-def _set_csv(limit: int) -> None:
-    import csv
-
-    csv.field_size_limit(limit)
-
-
-def _dialects() -> dict[str, dict[str, Any]]:
-    """Return the dialects that the script has registered, as the arguments that make them."""
-    csv: Any = sys.modules.get("csv")
-    names = () if csv is None else csv.list_dialects()
-    return {
-        name: {part: getattr(csv.get_dialect(name), part) for part in _OF_DIALECTS}
-        for name in names
-        if name not in _USUAL_DIALECTS
-    }
-
-
 _USUAL_DIALECTS = ("excel", "excel-tab", "unix")
-_OF_DIALECTS = (
+
+_DIALECT_OPTIONS = (
     *("delimiter", "doublequote", "escapechar", "lineterminator"),
     *("quotechar", "quoting", "skipinitialspace", "strict"),
 )
 
-
-def _set_dialects(told: dict[str, dict[str, Any]]) -> None:
-    import csv
-
-    for name, given in told.items():
-        csv.register_dialect(name, **given)
-
-
-def _digits() -> int:
-    return sys.get_int_max_str_digits() if hasattr(sys, "get_int_max_str_digits") else 0
-
-
-def _locale() -> str:
-    """Return the locale; "" if the process has not set any."""
-    locale = sys.modules.get("locale")
-    if locale is None:
-        return ""
-    told: str = locale.setlocale(locale.LC_ALL)
-    parts = [part.partition("=") for part in told.split(";")]
-    unset = all(value == "C" for name, _, value in parts if name != "LC_CTYPE")
-    return "" if unset else told
-
-
-def _set_locale(told: str) -> None:
-    import locale
-
-    try:
-        locale.setlocale(locale.LC_ALL, told or "C")
-    except locale.Error:
-        warnings.warn(f"this node does not have the script's locale, {told}", stacklevel=2)
-
-
-def _numpy(pickled: Callable[[Any], bytes] = _by_itself) -> tuple[Any, Any] | None:
-    """Return how numpy handles floating-point errors, and how it prints."""
-    numpy = sys.modules.get("numpy")
-    if numpy is None or not hasattr(numpy, "get_printoptions"):  # it is being imported
-        return None
-    options = {k: v for k, v in numpy.get_printoptions().items() if v is not None}
-    told = numpy.geterr(), _sendable(options, pickled)
-    return None if told == _USUAL_NUMPY else told
-
-
-def _sendable(options: Mapping[str, Any], pickled: Callable[[Any], bytes]) -> dict[str, Any]:
-    """Return the options that can be sent; those that are not plain values are pickled."""
-    found = {}
-    for name, value in options.items():
-        try:
-            found[name] = value if type(value) in _PLAIN else pickled(value)
-        except MemoryError:
-            raise
-        except Exception:  # noqa: BLE001, S112  a user's __reduce__ can raise anything
-            continue
-    return found
-
-
-def _loaded(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Return these options, without those that need a package that only the script has."""
-    found = {}
-    for name, value in told.items():
-        try:
-            found[name] = pickle.loads(value) if isinstance(value, bytes) else value
-        except MemoryError:
-            raise
-        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
-            warnings.warn(
-                f"{name} is not as in the script, because this node cannot load it: "
-                f"{type(error).__name__}: {error}",
-                stacklevel=2,
-            )
-    return found
-
-
 _PLAIN = (int, float, str, bool)
+
 _USUAL_NUMPY = (
     {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"},
     {
@@ -291,18 +93,217 @@ _USUAL_NUMPY = (
     },
 )
 
+_COLORMAP = "image.cmap"
 
-def _set_numpy(told: tuple[Any, Any] | None) -> None:
+Setting = tuple[str, Callable[..., Any], Any, Callable[[Any], None]]
+
+_SLOW_MODULES = ("numpy", "pandas", "matplotlib")
+"""Modules that are not imported only because of their settings."""
+
+_USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
+
+_USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], "")}}
+
+
+def _pickle_alone(value: Any) -> bytes:
+    return pickler.dump_bytes(value, pickler.Pickler)
+
+
+def settings_taken(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
+    """Return the settings of this process as plain data, without those that have their usual
+    value.
+
+    Args:
+        dumps: pickles functions and filters, and notes the modules that they need.
+    """
+    settings: dict[str, Any] = {
+        "argv": [str(argument) for argument in sys.argv],
+        "path": import_path(),
+        "logging": _get_logging(dumps),
+    }
+    if (django := _get_django(dumps)) is not None:
+        settings["django"] = django
+    for name, (module, current, usual, _) in _SETTINGS.items():
+        if (value := current(dumps) if module in _SLOW_MODULES else current()) != usual:
+            settings[name] = value
+    return settings
+
+
+def apply_early_settings(settings: Mapping[str, Any]) -> None:
+    """Apply the settings that the user's modules can read on import."""
+    sys.argv[:] = settings["argv"]
+    sys.path += [entry for entry in settings["path"] if entry not in sys.path]
+
+
+def prepare_django(settings: Mapping[str, Any]) -> None:
+    """Set up Django as the script has done, as soon as it is imported: models need that."""
+    if (setting := settings.get("django")) is not None:
+        when_imported({"django": partial(_set_up_django, *setting)})
+
+
+def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
+    """Apply all other settings, even if the modules have changed them."""
+    for name, (module, _, usual, _) in _SETTINGS.items():
+        adopt = functools.partial(_apply_setting, name, settings.get(name, usual))
+        if module in sys.modules:
+            adopt()
+        elif name in settings and module in _SLOW_MODULES:
+            when_imported({module: adopt})
+        elif name in settings:
+            adopt()
+    _set_logging(settings["logging"])
+
+
+def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
+    _, current, _, change = _SETTINGS[name]
+    if current() != wanted:
+        change(wanted)
+
+
+@contextlib.contextmanager
+def preserve_randomness() -> Iterator[None]:
+    """Restore the random generators afterwards, because imported modules can seed them."""
+    random = sys.modules.get("random")
+    state = None if random is None else random.getstate()
+    try:
+        yield
+    finally:
+        if (random := sys.modules.get("random")) is not None:
+            random.seed() if state is None else random.setstate(state)
+        if (numpy_random := sys.modules.get("numpy.random")) is not None:
+            numpy_random.seed()
+
+
+def _get_decimal() -> tuple[Any, ...] | None:
+    if "decimal" not in sys.modules:
+        return None
+    import decimal
+
+    contexts = decimal.getcontext(), decimal.DefaultContext
+    setting = tuple(_describe_context(context) for context in contexts)
+    return None if setting == (_USUAL_DECIMAL, _USUAL_DECIMAL) else setting
+
+
+def _describe_context(context: Any) -> tuple[Any, ...]:
+    traps = sorted(signal.__name__ for signal, trapped in context.traps.items() if trapped)
+    plain = context.prec, context.rounding, context.Emin, context.Emax
+    return (*plain, context.capitals, context.clamp, tuple(traps))
+
+
+def _set_decimal(setting: tuple[Any, ...] | None) -> None:
+    import decimal
+
+    make: Callable[..., decimal.Context] = decimal.Context
+    current, default = (
+        make(*plain, flags=[], traps=[getattr(decimal, name) for name in traps])
+        for *plain, traps in setting or (_USUAL_DECIMAL, _USUAL_DECIMAL)
+    )
+    decimal.setcontext(current)
+    for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"):
+        setattr(decimal.DefaultContext, name, getattr(default, name))
+
+
+def _get_csv() -> int:
+    csv = sys.modules.get("csv")
+    return _CSV_FIELD_MAX if csv is None else csv.field_size_limit()
+
+
+def _set_csv(limit: int) -> None:
+    import csv
+
+    csv.field_size_limit(limit)
+
+
+def _get_dialects() -> dict[str, dict[str, Any]]:
+    """Return the dialects that the script has registered, as the arguments that make them."""
+    csv: Any = sys.modules.get("csv")
+    names = () if csv is None else csv.list_dialects()
+    return {
+        name: {part: getattr(csv.get_dialect(name), part) for part in _DIALECT_OPTIONS}
+        for name in names
+        if name not in _USUAL_DIALECTS
+    }
+
+
+def _set_dialects(dialects: dict[str, dict[str, Any]]) -> None:
+    import csv
+
+    for name, options in dialects.items():
+        csv.register_dialect(name, **options)
+
+
+def _get_digits() -> int:
+    return sys.get_int_max_str_digits() if hasattr(sys, "get_int_max_str_digits") else 0
+
+
+def _get_locale() -> str:
+    """Return the locale; "" if the process has not set any."""
+    locale = sys.modules.get("locale")
+    if locale is None:
+        return ""
+    setting: str = locale.setlocale(locale.LC_ALL)
+    parts = [part.partition("=") for part in setting.split(";")]
+    unset = all(value == "C" for name, _, value in parts if name != "LC_CTYPE")
+    return "" if unset else setting
+
+
+def _set_locale(setting: str) -> None:
+    import locale
+
+    try:
+        locale.setlocale(locale.LC_ALL, setting or "C")
+    except locale.Error:
+        warnings.warn(f"this node does not have the script's locale, {setting}", stacklevel=2)
+
+
+def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any] | None:
+    """Return how numpy handles floating-point errors, and how it prints."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not hasattr(numpy, "get_printoptions"):  # it is being imported
+        return None
+    options = {k: v for k, v in numpy.get_printoptions().items() if v is not None}
+    setting = numpy.geterr(), _encode_options(options, dumps)
+    return None if setting == _USUAL_NUMPY else setting
+
+
+def _encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) -> dict[str, Any]:
+    """Return the options that can be sent; those that are not plain values are pickled."""
+    encoded = {}
+    for name, value in options.items():
+        try:
+            encoded[name] = value if type(value) in _PLAIN else dumps(value)
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001, S112  a user's __reduce__ can raise anything
+            continue
+    return encoded
+
+
+def _decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
+    """Return these options, without those that need a package that only the script has."""
+    options = {}
+    for name, value in encoded.items():
+        try:
+            options[name] = pickle.loads(value) if isinstance(value, bytes) else value
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+            warnings.warn(
+                f"{name} is not as in the script, because this node cannot load it: "
+                f"{type(error).__name__}: {error}",
+                stacklevel=2,
+            )
+    return options
+
+
+def _set_numpy(setting: tuple[Any, Any] | None) -> None:
     numpy: Any = sys.modules["numpy"]
-    errors, options = told or _USUAL_NUMPY
+    errors, options = setting or _USUAL_NUMPY
     numpy.seterr(**errors)
-    numpy.set_printoptions(**_loaded(options))
+    numpy.set_printoptions(**_decode_options(options))
 
 
-_COLOURS = "image.cmap"
-
-
-def _matplotlib(pickled: Callable[[Any], bytes] = _by_itself) -> dict[str, Any]:
+def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
     """Return the parameters of matplotlib that have not their default value."""
     matplotlib: Any = sys.modules.get("matplotlib")
     if not hasattr(matplotlib, "rcParamsDefault"):  # it is being imported
@@ -310,77 +311,77 @@ def _matplotlib(pickled: Callable[[Any], bytes] = _by_itself) -> dict[str, Any]:
     names = matplotlib.rcParams.keys() - {"backend", "backend_fallback"}
     usual, now = matplotlib.rcParamsDefault, matplotlib.rcParams
     changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
-    if _COLOURS in changed:  # its name may be known only to another package, such as seaborn
-        changed[_COLOURS] = matplotlib.colormaps.get_cmap(changed[_COLOURS])
-    return _sendable(changed, pickled)
+    if _COLORMAP in changed:  # its name may be known only to another package, such as seaborn
+        changed[_COLORMAP] = matplotlib.colormaps.get_cmap(changed[_COLORMAP])
+    return _encode_options(changed, dumps)
 
 
-def _set_matplotlib(told: dict[str, Any]) -> None:
+def _set_matplotlib(setting: dict[str, Any]) -> None:
     matplotlib: Any = sys.modules["matplotlib"]
-    for name, value in _loaded(told).items():
-        if name == _COLOURS:
+    for name, value in _decode_options(setting).items():
+        if name == _COLORMAP:
             if value.name not in matplotlib.colormaps:
                 matplotlib.colormaps.register(value)
             value = value.name
         matplotlib.rcParams[name] = value
 
 
-def _pandas(pickled: Callable[[Any], bytes] = _by_itself) -> dict[str, Any]:
+def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
     """Return the options of pandas that have not their default value."""
     config = sys.modules.get("pandas._config.config")
     known = getattr(config, "_registered_options", {})
-    found: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     for name, option in [*known.items()]:
         value = getattr(config, "_global_config", {})
         for part in name.split("."):
             value = value[part]
         if callable(value):  # how to show numbers
-            found |= _sendable({name: value}, pickled)
+            options |= _encode_options({name: value}, dumps)
         elif type(value) in (*_PLAIN, type(None)) and value != option.defval:
-            found[name] = value
-    return found
+            options[name] = value
+    return options
 
 
-def _set_pandas(told: dict[str, Any]) -> None:
+def _set_pandas(setting: dict[str, Any]) -> None:
     pandas: Any = sys.modules["pandas"]
-    for name, value in _loaded(told).items():
+    for name, value in _decode_options(setting).items():
         pandas.set_option(name, value)
 
 
-def _django(pickled: Callable[[Any], bytes]) -> tuple[str, dict[str, Any], bool] | None:
+def _get_django(dumps: Callable[[Any], bytes]) -> tuple[str, dict[str, Any], bool] | None:
     """Return the name of the module with Django's settings, or else the settings, and whether the
     applications are set up; None if it has no settings yet."""
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None
     holder = settings._wrapped
-    given: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     while hasattr(holder, "default_settings"):
-        given = {name: value for name, value in vars(holder).items() if name.isupper()} | given
+        values = {name: value for name, value in vars(holder).items() if name.isupper()} | values
         holder = holder.default_settings
     apps = sys.modules["django.apps"].apps
     if apps.ready:  # so that the user's own applications are sent
         own = [app.models_module or app.module for app in apps.get_app_configs()]
-        pickled([module for module in own if is_own(module)])
+        dumps([module for module in own if is_own(module)])
     module = getattr(holder, "SETTINGS_MODULE", None) or ""
-    return module, _sendable(given, pickled), apps.ready
+    return module, _encode_options(values, dumps), apps.ready
 
 
 def _set_up_django(
-    module: str, given: Mapping[str, Any], is_set_up: bool, django: types.ModuleType
+    module: str, values: Mapping[str, Any], is_set_up: bool, django: types.ModuleType
 ) -> None:
     settings = importlib.import_module("django.conf").settings
     if module:
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", module)
-        for name, value in _loaded(given).items():
+        for name, value in _decode_options(values).items():
             setattr(settings, name, value)
     else:
-        settings.configure(**_loaded(given))
+        settings.configure(**_decode_options(values))
     if is_set_up:
         django.setup()
 
 
-def _timeout() -> float | None:
+def _get_timeout() -> float | None:
     socket = sys.modules.get("socket")
     return None if socket is None else socket.getdefaulttimeout()
 
@@ -391,14 +392,14 @@ def _set_timeout(seconds: float | None) -> None:
     socket.setdefaulttimeout(seconds)
 
 
-def _open_files() -> int:
+def _get_open_files() -> int:
     """Return how many files this process can have open; 0 if that is not more than usual."""
     resource = sys.modules.get("resource")
-    most = 0 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return most if most > _OPEN_FILES else 0
+    limit = 0 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return limit if limit > _OPEN_FILES else 0
 
 
-def _stack() -> int:
+def _get_stack() -> int:
     """Return the stack size of new threads. Without an argument, the function would reset it."""
     size = threading.stack_size()
     if size:
@@ -410,7 +411,7 @@ def _set_stack(size: int) -> None:
     threading.stack_size(size)
 
 
-def _warnings() -> tuple[tuple[Any, ...], ...]:
+def _get_warnings() -> tuple[tuple[Any, ...], ...]:
     return tuple(
         (
             action,
@@ -439,64 +440,56 @@ def _set_warnings(filters: tuple[tuple[Any, ...], ...]) -> None:
             warnings.simplefilter(action, category, line)
 
 
-Setting = tuple[str, Callable[..., Any], Any, Callable[[Any], None]]
-
-_SIMPLE: Mapping[str, Setting] = {
+_SETTINGS: Mapping[str, Setting] = {
     "recursion": (
         "sys",
         sys.getrecursionlimit,
         _RECURSION_LIMIT,
         lambda limit: sys.setrecursionlimit(limit + OWN_FRAMES),
     ),
-    "digits": ("sys", _digits, 4300, lambda most: sys.set_int_max_str_digits(most)),
-    "decimal": ("decimal", _decimal, None, _set_decimal),
-    "csv": ("csv", _csv, _CSV_FIELD_MAX, _set_csv),
-    "locale": ("locale", _locale, "", _set_locale),
-    "dialects": ("csv", _dialects, {}, _set_dialects),
-    "numpy": ("numpy", _numpy, None, _set_numpy),
-    "pandas": ("pandas", _pandas, {}, _set_pandas),
-    "matplotlib": ("matplotlib", _matplotlib, {}, _set_matplotlib),
-    "timeout": ("socket", _timeout, None, _set_timeout),
-    "files": ("resource", _open_files, 0, allow_open_files),
-    "stack": ("threading", _stack, 0, _set_stack),
-    "warnings": ("warnings", _warnings, _USUAL_WARNINGS, _set_warnings),
+    "digits": ("sys", _get_digits, 4300, lambda digits: sys.set_int_max_str_digits(digits)),
+    "decimal": ("decimal", _get_decimal, None, _set_decimal),
+    "csv": ("csv", _get_csv, _CSV_FIELD_MAX, _set_csv),
+    "locale": ("locale", _get_locale, "", _set_locale),
+    "dialects": ("csv", _get_dialects, {}, _set_dialects),
+    "numpy": ("numpy", _get_numpy, None, _set_numpy),
+    "pandas": ("pandas", _get_pandas, {}, _set_pandas),
+    "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
+    "timeout": ("socket", _get_timeout, None, _set_timeout),
+    "files": ("resource", _get_open_files, 0, allow_open_files),
+    "stack": ("threading", _get_stack, 0, _set_stack),
+    "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, _set_warnings),
 }
 """Each setting's module, and how to read it, its usual value, and how to set it."""
 
-_SLOW = ("numpy", "pandas", "matplotlib")
-"""Modules that are not imported only because of their settings."""
 
-
-# ------------------------------------------------------------------ logging
-
-
-def _logging(pickled: Callable[[Any], bytes]) -> dict[str, Any]:
+def _get_logging(dumps: Callable[[Any], bytes]) -> dict[str, Any]:
     """Return the logging settings that differ from a process that has not configured logging."""
     if "logging" not in sys.modules:
         return {}
     manager = logging.root.manager
-    loggers = {"root": (*_of_logger(logging.root, pickled), "")}
+    loggers = {"root": (*_describe_logger(logging.root, dumps), "")}
     for name, logger in [*manager.loggerDict.items()]:
         if (
             isinstance(logger, logging.Logger)
-            and (told := _of_logger(logger, pickled)) != _USUAL_LOGGER
+            and (description := _describe_logger(logger, dumps)) != _USUAL_LOGGER
         ):
-            loggers[name] = (*told, _maker_of(logger))
-    found = {"disabled": manager.disable, "loggers": loggers}
-    return {} if found == _USUAL_LOGGING else found
+            loggers[name] = (*description, _creating_package(logger))
+    options = {"disabled": manager.disable, "loggers": loggers}
+    return {} if options == _USUAL_LOGGING else options
 
 
-_USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
-_USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], "")}}
-
-
-def _of_logger(logger: logging.Logger, pickled: Callable[[Any], bytes]) -> tuple[Any, ...]:
-    handlers = [told for handler in logger.handlers if (told := _handler(handler, pickled))]
-    filters = _filters(logger, pickled)
+def _describe_logger(logger: logging.Logger, dumps: Callable[[Any], bytes]) -> tuple[Any, ...]:
+    handlers = [
+        description
+        for handler in logger.handlers
+        if (description := _describe_handler(handler, dumps))
+    ]
+    filters = _describe_filters(logger, dumps)
     return logger.level, logger.propagate, logger.disabled, handlers, filters
 
 
-def _maker_of(logger: logging.Logger) -> str:
+def _creating_package(logger: logging.Logger) -> str:
     """Return the installed package that makes this logger in its own way when it is imported, as
     astropy does; "" for others."""
     kind = type(logger)
@@ -504,7 +497,9 @@ def _maker_of(logger: logging.Logger) -> str:
     return "" if kind.__module__ == "logging" or is_own(module) else kind.__module__.split(".")[0]
 
 
-def _handler(handler: logging.Handler, pickled: Callable[[Any], bytes]) -> tuple[Any, ...] | None:
+def _describe_handler(
+    handler: logging.Handler, dumps: Callable[[Any], bytes]
+) -> tuple[Any, ...] | None:
     """Return a handler that writes to a standard stream or a file, with the format of its lines."""
     stream = getattr(handler, "stream", None)
     names = [name for name in _STREAMS if stream is not None and stream is getattr(sys, name)]
@@ -514,28 +509,30 @@ def _handler(handler: logging.Handler, pickled: Callable[[Any], bytes]) -> tuple
         names = [handler.baseFilename]
     elif type(handler) is not logging.StreamHandler or not names:
         return None
-    formatter, filters = handler.formatter, _filters(handler, pickled)
+    formatter, filters = handler.formatter, _describe_filters(handler, dumps)
     if type(formatter) is not logging.Formatter:
         return names[0], handler.level, filters, None, None
     return names[0], handler.level, filters, formatter._fmt, formatter.datefmt
 
 
-def _filters(owner: logging.Filterer, pickled: Callable[[Any], bytes]) -> dict[str, bytes]:
-    return _sendable({f"log filter {n}": one for n, one in enumerate(owner.filters)}, pickled)
+def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) -> dict[str, bytes]:
+    return _encode_options(
+        {f"log filter {n}": entry for n, entry in enumerate(owner.filters)}, dumps
+    )
 
 
-def _set_logging(given: Mapping[str, Any]) -> None:
-    if not given:
+def _set_logging(settings: Mapping[str, Any]) -> None:
+    if not settings:
         return
-    logging.disable(given["disabled"])
-    for name, (*told, maker) in given["loggers"].items():
-        if maker:
-            when_imported({maker: partial(_set_logger, (), name, *told)})
+    logging.disable(settings["disabled"])
+    for name, (*description, creator) in settings["loggers"].items():
+        if creator:
+            when_imported({creator: partial(_set_logger, (), name, *description)})
             continue
-        added = _set_logger((), name, *told)
+        added = _set_logger((), name, *description)
         package = name.partition(".")[0]
         if added and name != "root" and package not in sys.modules:  # it can add the same handlers
-            when_imported({package: partial(_set_logger, added, name, *told)})
+            when_imported({package: partial(_set_logger, added, name, *description)})
 
 
 def _set_logger(
@@ -556,8 +553,8 @@ def _set_logger(
     logger.propagate, logger.disabled = propagates, disabled
     if not logger.filters:  # else the user's modules have set up logging
         _add_filters(logger, filters)
-    wanted = [] if logger.handlers else [one for one in handlers if _can_write_to(one[0])]
-    added = [_made_handler(*told) for told in wanted]
+    wanted = [] if logger.handlers else [entry for entry in handlers if _can_write_to(entry[0])]
+    added = [_make_handler(*description) for description in wanted]
     for handler in added:
         logger.addHandler(handler)
     return added
@@ -568,7 +565,7 @@ def _can_write_to(stream: str) -> bool:
     return stream in _STREAMS or HERE.is_private
 
 
-def _made_handler(
+def _make_handler(
     stream: str, level: int, filters: Mapping[str, bytes], line: str | None, date: str | None
 ) -> logging.Handler:
     handler: logging.Handler
@@ -587,5 +584,5 @@ def _made_handler(
 
 
 def _add_filters(owner: logging.Filterer, filters: Mapping[str, bytes]) -> None:
-    for one in _loaded(filters).values():
-        owner.addFilter(one)
+    for entry in _decode_options(filters).values():
+        owner.addFilter(entry)

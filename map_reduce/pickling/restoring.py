@@ -1,4 +1,4 @@
-"""Give the modules that a worker has imported the state that they had in the script.
+"""Gives the modules that a worker has imported the state that they had in the script.
 
 First, nodes (``state.py``) are paired with the objects that the imports have made in the same
 places. No object is paired twice, so a variable that the script has given a new value does not
@@ -21,10 +21,11 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.pickling import PROTOCOL, markers, objects, state, unsent
+from map_reduce.pickling import markers, objects, ownership, state, unsent
 from map_reduce.pickling.changes import has_plain_state
+from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.pickling.rebuild import HERE
+from map_reduce.pickling.process_state import HERE
 from map_reduce.pickling.state import KEEP, ModulesState, ObjectNode, PieceReference
 from map_reduce.util.lazy import Late
 
@@ -32,30 +33,31 @@ TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
-    from map_reduce.pickling import pickler
+    from map_reduce.pickling import introspection, pickler
 else:
     machinery = Late("cloudpickle.cloudpickle")
     pickler = Late("map_reduce.pickling.pickler")
+    introspection = Late("map_reduce.pickling.introspection")
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
 """How many levels of an object are filled at once when it is needed as a key or in a pickle."""
-_OF_THREADS = frozenset(("threading", "queue", "logging", "concurrent", "multiprocessing"))
+_THREADING_PACKAGES = frozenset(("threading", "queue", "logging", "concurrent", "multiprocessing"))
 """Objects of these packages are never changed in place, because a thread can be using them."""
 
 
 class Restorer:
     """Makes the objects of a state."""
 
-    def __init__(self, given: ModulesState) -> None:
-        self._nodes = given.nodes
-        self._pieces = given.pieces
+    def __init__(self, modules_state: ModulesState) -> None:
+        self._nodes = modules_state.nodes
+        self._pieces = modules_state.pieces
         self._objects: dict[int, Any] = {}
         self._paired: dict[int, Any] = {}
         self._known: dict[int, int | PieceReference] = {}  # by ``id``
         self._unfilled: dict[int, None] = {}
         self._loaded: dict[int, dict[int, Any]] = {}
-        self._piece_nodes = {node.piece: number for number, node in enumerate(given.nodes)}
+        self._piece_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
         self._installed: dict[int, Any] = {}
 
     def restore(self) -> None:
@@ -67,7 +69,7 @@ class Restorer:
 
     def shared(self, reference: int | PieceReference) -> Any:
         """Return an object that the functions of the job share with the modules."""
-        value = self._referred_to(reference)
+        value = self.resolve(reference)
         self._fill_all()
         return value
 
@@ -75,34 +77,32 @@ class Restorer:
         while self._unfilled:
             self._fill(next(reversed(self._unfilled)))
 
-    # -------------------------------------------------------------- pairing
-
     def _pair(self, roots: Iterable[tuple[Any, Any]]) -> None:
         todo = deque(roots)
         while todo:
-            part, there = todo.popleft()
-            if type(part) is not tuple or part == KEEP or there is _ABSENT:
+            part, current = todo.popleft()
+            if type(part) is not tuple or part == KEEP or current is _ABSENT:
                 continue
             (number,) = part
             node = self._nodes[number]
-            if number in self._paired or number in self._objects or not self._fits(node, there):
+            if number in self._paired or number in self._objects or not self._fits(node, current):
                 continue
-            self._paired[number] = there
+            self._paired[number] = current
             if node.form <= state.COLLECTION or node.form == state.MARKER:
-                self._adopt(number, there)
+                self._adopt(number, current)
             if node.form == state.FUNCTION:
                 for key, cell in node.parts:  # at once, so that no other function takes them
                     if type(key) is int and cell[0] not in self._objects:
-                        self._paired[cell[0]] = there.__closure__[key]
-                        self._adopt(cell[0], there.__closure__[key])
-                        todo += self._children(self._nodes[cell[0]], there.__closure__[key])
-            todo += self._children(node, there)
+                        self._paired[cell[0]] = current.__closure__[key]
+                        self._adopt(cell[0], current.__closure__[key])
+                        todo += self._children(self._nodes[cell[0]], current.__closure__[key])
+            todo += self._children(node, current)
 
-    def _children(self, node: ObjectNode, there: Any) -> Iterable[tuple[Any, Any]]:
+    def _children(self, node: ObjectNode, current: Any) -> Iterable[tuple[Any, Any]]:
         """Return the parts of a node with the objects in their places."""
         if not node.parts:
             return ()
-        entries = state.entries_of(node.form, there)
+        entries = state.get_entries(node.form, current)
         by_key = {key: value for key, value in entries if type(key) in ATOMS}
         others = (value for key, value in entries if type(key) not in ATOMS)
         return [
@@ -110,43 +110,48 @@ class Restorer:
             for key, part in node.parts
         ]
 
-    def _fits(self, node: ObjectNode, there: Any) -> bool:
+    def _fits(self, node: ObjectNode, current: Any) -> bool:
         """Whether an object of this process can become that of the node."""
-        form, kind = node.form, type(there)
-        if id(there) in self._known:
+        form, kind = node.form, type(current)
+        if id(current) in self._known:
             return False
         if node.token is not None and markers.find(node.token) is not None:
-            return markers.find(node.token) is there
+            return markers.find(node.token) is current
         if form == state.UNSENT:
-            return bool(unsent.signature_of(there) == node.detail[0])
+            return bool(unsent.fingerprint(current) == node.detail[0])
         if form in (state.MODULE, state.PICKLED):
-            return there is not None
+            return current is not None
         if form == state.CLASS:
-            return issubclass(kind, type) and _name_of(there) == node.detail[0]
+            return issubclass(kind, type) and _qualified_name(current) == node.detail[0]
         if form == state.FUNCTION:
-            return kind is types.FunctionType and self._is_same_function(node, there)
+            return kind is types.FunctionType and self._is_same_function(node, current)
         if form == state.DISPATCHER:
-            return kind is types.FunctionType and pickler.dispatched_by(there) is not None
+            return (
+                kind is types.FunctionType
+                and introspection.dispatch_implementations(current) is not None
+            )
         if form == state.COMPOSED:
-            return bool(_name_of(kind) == node.detail)
-        if id(there) in self._installed and not node.is_installed:
+            return bool(_qualified_name(kind) == node.detail)
+        if id(current) in self._installed and not node.is_installed:
             return False
         if form == state.MARKER:
-            return kind is object and markers.token_of(there) is None
+            return kind is object and markers.token_of(current) is None
         if form in (state.INSTANCE, state.MAPPING, state.COLLECTION):
-            limit = there.maxlen if kind is deque else None
+            limit = current.maxlen if kind is deque else None
             is_member = issubclass(kind, enum.Enum)
-            return bool((_name_of(kind), there._name_ if is_member else limit) == node.detail[:2])
+            return bool(
+                (_qualified_name(kind), current._name_ if is_member else limit) == node.detail[:2]
+            )
         return False
 
-    def _is_same_function(self, node: ObjectNode, there: types.FunctionType) -> bool:
+    def _is_same_function(self, node: ObjectNode, current: types.FunctionType) -> bool:
         module, code = node.detail
-        if there.__globals__.get("__name__") != module or there.__code__ != marshal.loads(code):
+        if current.__globals__.get("__name__") != module or current.__code__ != marshal.loads(code):
             return False
         cells = [part[0] for key, part in node.parts if type(key) is int]
         return all(
             self._objects.get(number, cell) is cell and self._known.get(id(cell), number) == number
-            for number, cell in zip(cells, there.__closure__ or (), strict=True)
+            for number, cell in zip(cells, current.__closure__ or (), strict=True)
         )
 
     def _adopt(self, number: int, value: Any) -> None:
@@ -164,9 +169,7 @@ class Restorer:
             machinery._lookup_class_or_track(node.detail[1], value)
             HERE.filled.add(value)
 
-    # -------------------------------------------------------------- making
-
-    def _value(self, part: Any) -> Any:
+    def _get_value(self, part: Any) -> Any:
         """Return the object for a part. It is filled later."""
         if type(part) is not tuple:
             return part
@@ -178,20 +181,20 @@ class Restorer:
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
-                value = _unloadable(node, error)
+                value = _placeholder_for(node, error)
             self._adopt(number, value)
         return self._objects[number]
 
-    def _complete(self, part: Any, levels: int = _NESTING_MAX) -> Any:
+    def _filled_value(self, part: Any, levels: int = _NESTING_MAX) -> Any:
         """Return the object for a part, with its contents."""
-        value = self._value(part)
+        value = self._get_value(part)
         is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
         if is_data and levels and part[0] in self._unfilled:
             self._fill(part[0], levels - 1)
         return value
 
     def _make(self, number: int, node: ObjectNode) -> Any:
-        form, there = node.form, self._paired.get(number, _ABSENT)
+        form, current = node.form, self._paired.get(number, _ABSENT)
         if form == state.MODULE:
             return importlib.import_module(node.detail)
         if form == state.NAMED:
@@ -201,73 +204,75 @@ class Restorer:
         if form == state.CELL:
             return types.CellType()
         if form == state.UNSENT:
-            return unsent.Placeholder(node.name, node.detail[1]) if there is _ABSENT else there
+            return unsent.Placeholder(node.name, node.detail[1]) if current is _ABSENT else current
         if form == state.PICKLED:
-            return self._unpickled(node, there)
+            return self._unpickle(node, current)
         if form == state.CLASS:
             return _find(*node.detail[0]) if node.piece is None else self._load(node.piece)
         if form == state.FUNCTION:
             module, code = node.detail
-            cells = tuple(self._value(part) for key, part in node.parts if type(key) is int)
+            cells = tuple(self._get_value(part) for key, part in node.parts if type(key) is int)
             namespace = vars(importlib.import_module(module))
             return types.FunctionType(marshal.loads(code), namespace, None, None, cells)
         if form == state.DISPATCHER:
-            return functools.singledispatch(self._value(dict(node.parts)["__wrapped__"]))
+            return functools.singledispatch(self._get_value(dict(node.parts)["__wrapped__"]))
         if form == state.COMPOSED:
-            return self._composed(node, there)
-        return self._empty(node)
+            return self._make_composed(node, current)
+        return self._make_empty(node)
 
-    def _composed(self, node: ObjectNode, there: Any) -> Any:
-        parts = [self._complete(part) for _, part in node.parts]
-        if there is not _ABSENT:
-            present = [value for _, value in state.entries_of(node.form, there)]
+    def _make_composed(self, node: ObjectNode, current: Any) -> Any:
+        parts = [self._filled_value(part) for _, part in node.parts]
+        if current is not _ABSENT:
+            present = [value for _, value in state.get_entries(node.form, current)]
             if len(present) == len(parts) and all(map(_is_same, present, parts)):
-                return there
-        kind = next(one for one in state.COMPOSITIONS if _name_of(one) == node.detail)
+                return current
+        kind = next(
+            candidate
+            for candidate in state.COMPOSITIONS
+            if _qualified_name(candidate) == node.detail
+        )
         return state.COMPOSITIONS[kind][1](*parts)
 
-    def _empty(self, node: ObjectNode) -> Any:
+    def _make_empty(self, node: ObjectNode) -> Any:
         _, variant, kind_part, _, refusal = node.detail
         if refusal:
             return unsent.Placeholder(node.name, refusal)
         if node.token is not None and (known := markers.find(node.token)) is not None:
             return known
-        kind = self._value(kind_part)
+        kind = self._get_value(kind_part)
         if kind is deque:
             return deque(maxlen=variant)
         if issubclass(kind, enum.Enum):
             return kind[variant]
-        return objects.base_of(kind).__new__(kind) if node.form == state.INSTANCE else kind()
+        return objects.builtin_base(kind).__new__(kind) if node.form == state.INSTANCE else kind()
 
-    # -------------------------------------------------------------- pieces
-
-    def _unpickled(self, node: ObjectNode, there: Any) -> Any:
+    def _unpickle(self, node: ObjectNode, current: Any) -> Any:
         assert node.piece is not None
-        is_free = there is not _ABSENT and id(there) not in self._known
-        if is_free and self._is_unchanged(node.piece, there, is_contents=False):
-            return there
+        is_free = current is not _ABSENT and id(current) not in self._known
+        if is_free and self._is_unchanged(node.piece, current, is_contents=False):
+            return current
         value = self._load(node.piece)
-        is_free = is_free and (node.is_installed or id(there) not in self._installed)
+        is_free = is_free and (node.is_installed or id(current) not in self._installed)
         if (
             is_free
             and node.detail
-            and _can_take_over(there, value)
+            and _can_take_over(current, value)
             and 0 in self._loaded[node.piece]
         ):
-            there.__dict__ = vars(value)  # the same dict, because its parts can refer to the copy
-            self._loaded[node.piece][0] = value = there
-            self._known[id(there)] = node.piece, 0
+            current.__dict__ = vars(value)  # the same dict, because its parts can refer to the copy
+            self._loaded[node.piece][0] = value = current
+            self._known[id(current)] = node.piece, 0
         return value
 
-    def _is_unchanged(self, number: int, there: Any, *, is_contents: bool) -> bool:
-        """Whether ``there`` has the same pickle as the piece. If so, it replaces the piece."""
+    def _is_unchanged(self, number: int, current: Any, *, is_contents: bool) -> bool:
+        """Whether ``current`` has the same pickle as the piece. If so, it replaces the piece."""
         piece = self._pieces[number]
-        file, references = state.PieceFile(0, piece.size), state.References(self._known)
+        file, references = state.PieceFile(0, piece.size), state.ReferenceTracker(self._known)
         writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
-        if not piece.is_tree and not (is_contents and state.is_flat(there)):
+        if not piece.is_tree and not (is_contents and state.is_flat(current)):
             writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
         try:
-            writer.dump(there)
+            writer.dump(current)
         except MemoryError:
             raise
         except Exception:  # noqa: BLE001  it is larger, or a user's __reduce__ raises an error
@@ -292,19 +297,17 @@ class Restorer:
         self._loaded[number] = contained
         self._known.update((id(value), (number, index)) for index, value in contained.items())
 
-    def _referred_to(self, reference: int | PieceReference) -> Any:
+    def resolve(self, reference: int | PieceReference) -> Any:
         if isinstance(reference, int):
-            value = self._complete((reference,))
+            value = self._filled_value((reference,))
         else:
             piece, index = reference
             if piece not in self._loaded:
-                self._complete((self._piece_nodes[piece],))
+                self._filled_value((self._piece_nodes[piece],))
             if piece not in self._loaded:
                 self._load(piece)
             value = self._loaded[piece][index]
         return value
-
-    # -------------------------------------------------------------- filling
 
     def _fill(self, number: int, levels: int = 0) -> None:
         del self._unfilled[number]
@@ -315,29 +318,29 @@ class Restorer:
             if node.piece is None or node.form == state.CLASS:
                 entries = self._entries(node, target, levels)
             else:
-                present = state.contents_of(node.form, target)
+                present = state.get_contents(node.form, target)
                 if self._is_unchanged(node.piece, present, is_contents=True):
                     return
                 keys, values = self._load(node.piece)
                 entries = zip(keys or range(len(values)), values, strict=True)
             if type(target) is defaultdict:
-                target.default_factory = self._value(node.detail[3])
+                target.default_factory = self._get_value(node.detail[3])
             _update(node.form, target, entries)
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __hash__ can raise anything
-            self._replace(number, _unloadable(node, error))
+            self._replace(number, _placeholder_for(node, error))
 
     def _entries(self, node: ObjectNode, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
         """Return the keys and values that the object must have."""
-        present = {k: v for k, v in state.entries_of(node.form, target) if type(k) in ATOMS}
+        present = {k: v for k, v in state.get_entries(node.form, target) if type(k) in ATOMS}
         entries = []
         for key, part in node.parts:
-            value = _ABSENT if part == KEEP else self._complete(part, levels)
+            value = _ABSENT if part == KEEP else self._filled_value(part, levels)
             if value is _ABSENT or self._is_left_to_worker(part, value):
                 value = present.get(key, _ABSENT)
             if value is not _ABSENT:
-                entries.append((self._complete(key), value))
+                entries.append((self._filled_value(key), value))
         return entries
 
     def _is_left_to_worker(self, part: Any, value: Any) -> bool:
@@ -365,9 +368,9 @@ class _PieceUnpickler(pickle.Unpickler):
 
     def persistent_load(self, reference: int | str) -> Any:
         if isinstance(reference, int):
-            return self._restorer._referred_to(reference)
+            return self._restorer.resolve(reference)
         piece, _, index = reference.partition(".")
-        return self._restorer._referred_to((int(piece), int(index)))
+        return self._restorer.resolve((int(piece), int(index)))
 
 
 def _update(form: int, target: Any, entries: Iterable[tuple[Any, Any]]) -> None:
@@ -380,7 +383,7 @@ def _update(form: int, target: Any, entries: Iterable[tuple[Any, Any]]) -> None:
         target.clear()
         (target.update if type(target) is set else target.extend)(value for _, value in entries)
     else:
-        wanted, present = dict(entries), dict(state.entries_of(form, target))
+        wanted, present = dict(entries), dict(state.get_entries(form, target))
         for key in present.keys() - wanted.keys():
             _delete(form, target, key, present[key])
         for key, value in wanted.items():
@@ -408,7 +411,7 @@ def _delete(form: int, target: Any, key: Any, value: Any) -> None:
         del target.cell_contents
     elif form == state.CLASS:
         is_by_python = key.startswith("__") and type(value) is not types.FunctionType
-        if not is_by_python and not objects.makers_of(target):
+        if not is_by_python and not ownership.managing_packages(target):
             type.__delattr__(target, key)
     elif form == state.MODULE:
         if sys.modules.get(f"{target.__name__}.{key}") is not value or value is None:
@@ -419,28 +422,28 @@ def _delete(form: int, target: Any, key: Any, value: Any) -> None:
         del object.__getattribute__(target, "__dict__")[key]
 
 
-def _is_same(one: Any, other: Any) -> bool:
-    kind = type(one)
-    if kind is not type(other) or kind not in ATOMS:
-        return one is other
-    return repr(one) == repr(other) if kind in (float, complex) else bool(one == other)
+def _is_same(first: Any, second: Any) -> bool:
+    kind = type(first)
+    if kind is not type(second) or kind not in ATOMS:
+        return first is second
+    return repr(first) == repr(second) if kind in (float, complex) else bool(first == second)
 
 
-def _can_take_over(there: Any, value: Any) -> bool:
-    kind = type(there)
+def _can_take_over(current: Any, value: Any) -> bool:
+    kind = type(current)
     has_setter = any("__setattr__" in vars(base) for base in kind.__mro__[:-1])
     return (
         kind is type(value)
-        and there is not value
-        and kind.__module__.partition(".")[0] not in _OF_THREADS
-        and has_plain_state(there)
+        and current is not value
+        and kind.__module__.partition(".")[0] not in _THREADING_PACKAGES
+        and has_plain_state(current)
         and not has_setter
         and not hasattr(kind, "__del__")
         and not copyreg._slotnames(kind)  # type: ignore[attr-defined]
     )
 
 
-def _name_of(kind: Any) -> tuple[str, str]:
+def _qualified_name(kind: Any) -> tuple[str, str]:
     return kind.__module__, kind.__qualname__
 
 
@@ -448,5 +451,5 @@ def _find(module: str, name: str) -> Any:
     return functools.reduce(getattr, filter(None, name.split(".")), importlib.import_module(module))
 
 
-def _unloadable(node: ObjectNode, error: Exception) -> Any:
+def _placeholder_for(node: ObjectNode, error: Exception) -> Any:
     return unsent.Placeholder(node.name, f"{type(error).__name__}: {error}")

@@ -1,4 +1,4 @@
-"""The format in which the state of the user's modules is sent.
+"""Defines the format in which the state of the user's modules is sent.
 
 The state is a graph. Each module, class, function, closure variable, container and instance that
 the modules can reach is a :class:`ObjectNode`, so two names for one object refer to one node. Other
@@ -20,8 +20,9 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.pickling import PROTOCOL, objects
-from map_reduce.pickling.introspection import place_of
+from map_reduce.pickling import objects, ownership
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.markers import ATOMS
 
 MODULE, CLASS, FUNCTION, DISPATCHER, CELL, INSTANCE, MAPPING, COLLECTION = range(8)
@@ -34,17 +35,19 @@ KEEP = ()
 
 MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
 COLLECTIONS = frozenset((list, set, deque))
-_OF_IMPORT = frozenset(
+_IMPORT_ATTRIBUTES = frozenset(
     ("__name__", "__package__", "__file__", "__path__", "__spec__", "__loader__", "__cached__")
 ) | {"__builtins__", "__annotations__", "__annotate__", "__conditional_annotations__"}
-_OF_IMPORT |= {"__warningregistry__"}
-_OF_FUNCTIONS = (
+_IMPORT_ATTRIBUTES |= {"__warningregistry__"}
+_FUNCTION_ATTRIBUTES = (
     *("__defaults__", "__kwdefaults__", "__dict__"),
     *("__doc__", "__module__", "__name__", "__qualname__"),
 )
 
 PieceReference = tuple[int, int]
 """The number of a piece, and the number of an object in it."""
+
+_DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 
 
 class ObjectNode(NamedTuple):
@@ -83,17 +86,17 @@ class ModulesState(NamedTuple):
     pieces: Sequence[PickledPiece]
 
 
-def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
+def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
     """Return the keys and values that an object of this form consists of."""
     if form == MODULE:
-        return [one for one in [*vars(value).items()] if one[0] not in _OF_IMPORT]
+        return [item for item in [*vars(value).items()] if item[0] not in _IMPORT_ATTRIBUTES]
     if form == CLASS:
         return [*vars(value).items()]
     if form == FUNCTION:
-        attributes = [(name, getattr(value, name)) for name in _OF_FUNCTIONS]
+        attributes = [(name, getattr(value, name)) for name in _FUNCTION_ATTRIBUTES]
         return [*attributes, *enumerate(value.__closure__ or ())]
     if form == DISPATCHER:
-        attributes = [one for one in vars(value).items() if one[0] not in _OF_DISPATCHERS]
+        attributes = [item for item in vars(value).items() if item[0] not in _DISPATCHER_ATTRIBUTES]
         return [*attributes, *value.registry.items()]
     if form == CELL:
         try:
@@ -107,21 +110,20 @@ def entries_of(form: int, value: Any) -> list[tuple[Any, Any]]:
     return [*enumerate(value if form == COLLECTION else COMPOSITIONS[type(value)][0](value))]
 
 
-_OF_DISPATCHERS = ("register", "dispatch", "registry", "_clear_cache")
-
-
-def contents_of(form: int, value: Any) -> tuple[list[Any], list[Any]]:
+def get_contents(form: int, value: Any) -> tuple[list[Any], list[Any]]:
     """Return the keys and the values of a container or an instance, for a piece."""
     if form == COLLECTION:
         return [], [*value]
-    entries = value if form == MAPPING else dict(entries_of(form, value))
+    entries = value if form == MAPPING else dict(get_entries(form, value))
     return [*entries], [*entries.values()]
 
 
-def _cached(function: Any, maxsize: int | None, typed: bool, attributes: dict[str, Any]) -> Any:
-    made = functools.lru_cache(maxsize, typed)(function)
-    made.__dict__ = attributes
-    return made
+def _make_cached_function(
+    function: Any, maxsize: int | None, typed: bool, attributes: dict[str, Any]
+) -> Any:
+    cached = functools.lru_cache(maxsize, typed)(function)
+    cached.__dict__ = attributes
+    return cached
 
 
 COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., Any]]] = {
@@ -132,7 +134,7 @@ COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., 
     types.MethodType: (lambda value: (value.__func__, value.__self__), types.MethodType),
     functools._lru_cache_wrapper: (
         lambda value: (value.__wrapped__, *value.cache_parameters().values(), vars(value)),
-        _cached,
+        _make_cached_function,
     ),
 }
 """Immutable objects that can hold mutable ones: how to take them apart, and how to make them."""
@@ -144,7 +146,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
     return {
         id(value): (module_name, name)
         for module_name, module in reversed([*sys.modules.items()])
-        if type(module) is types.ModuleType and not objects.is_own(module)
+        if type(module) is types.ModuleType and not ownership.is_own(module)
         for name, value in [*vars(module).items()]
         if type(value) not in code
     }
@@ -188,7 +190,7 @@ class TreePickler(pickle.Pickler):
         raise pickle.PicklingError(f"{type(value).__name__} is not built-in data")
 
 
-class References:
+class ReferenceTracker:
     """Finds the objects that a piece refers to instead of containing them.
 
     Args:
@@ -209,7 +211,7 @@ class References:
         if (reference := self._known.get(id(value))) is not None:
             self.used.add(reference)
             return reference if type(reference) is int else "{}.{}".format(*reference)
-        if place_of(value) is None if kind is types.FunctionType else _is_mutable(kind):
+        if locate(value) is None if kind is types.FunctionType else _is_mutable(kind):
             self.contained[id(value)] = value
         return None
 
@@ -220,11 +222,11 @@ def _is_mutable(kind: Any) -> bool:
         kind, type | types.ModuleType | enum.Enum | types.BuiltinFunctionType
     ):
         return False  # these keep their identity by other means
-    if kind.__module__ == "typing" or kind.__module__.startswith(f"{objects.THIS_LIBRARY}."):
+    if kind.__module__ == "typing" or kind.__module__.startswith(f"{ownership.THIS_LIBRARY}."):
         return False
     # Not ``kind.__hash__``, which runs descriptors: that of a mock makes a further mock.
     hashes = (vars(base)["__hash__"] for base in kind.__mro__ if "__hash__" in vars(base))
-    return next(hashes) in (None, object.__hash__) or objects.is_by_user(kind)
+    return next(hashes) in (None, object.__hash__) or ownership.is_user_class(kind)
 
 
 def is_flat(contents: tuple[list[Any], list[Any]]) -> bool:

@@ -1,7 +1,7 @@
-"""Values of the user's modules that cannot be sent, such as connections and open files.
+"""Stands in for values of the user's modules that cannot be sent, such as open connections.
 
-The import on the node makes its own. That one is used if it has the same signature as the script's.
-Otherwise a :class:`Placeholder` takes its place, so only a job that uses the value fails.
+The import on the node makes its own. That one is used if it has the same fingerprint as the
+script's. Otherwise a :class:`Placeholder` takes its place, so only a job that uses the value fails.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
 
 
 class UnsentValueError(FunctionError, NameError):
-    """A function used a value that could not be sent. As with any NameError, no record is to blame,
+    """A function used a value that could not be sent. As with any NameError, no record is at fault,
     so the job does not skip records or try again."""
 
 
@@ -55,21 +55,23 @@ for _name in (
     setattr(Placeholder, f"__{_name}__", _refuse)
 
 
-def signature_of(value: Any) -> tuple[Any, ...]:
+def fingerprint(value: Any) -> tuple[Any, ...]:
     """Return the name of the object's type, followed by any details that identify its contents."""
     kind = type(value)
     try:
-        details = _details_of(value)
+        details = _identifying_details(value)
     except Exception:  # noqa: BLE001  it is closed, or belongs to another thread
         details = ()
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."), *details
 
 
-def _details_of(value: Any) -> tuple[Any, ...]:
+def _identifying_details(value: Any) -> tuple[Any, ...]:
     kind = type(value)
     if kind is types.GeneratorType:
         variables = inspect.getgeneratorlocals(value)
-        plain = [(name, one) for name, one in variables.items() if type(one) in ATOMS]
+        plain = [
+            (name, variable) for name, variable in variables.items() if type(variable) in ATOMS
+        ]
         return value.__qualname__, inspect.getgeneratorstate(value), plain
     if issubclass(kind, io.IOBase):
         name = value.name if isinstance(value.name, str) else ""

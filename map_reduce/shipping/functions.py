@@ -1,23 +1,4 @@
-"""Pickle functions and items for nodes that do not have the user's modules.
-
-Objects that the script defines are sent by value; nodes import its other modules (see
-``pickling/arrival.py``). While the functions are pickled, :func:`pickle_with_cargo` finds these
-modules::
-
-    functions ──▶ modules whose objects they use, and that their code imports
-    modules   ──▶ modules that they import                                    (shipping/modules.py)
-              ──▶ their whole state, and the modules that it refers to        (shipping/snapshot.py)
-
-Jobs and programs without these modules can also read items and results, so classes in them are sent
-with their definitions (``map_reduce/pickling``).
-
-Both ends know a class that was sent by value by an identifier. So instances that come back are of
-the client's own class (:func:`unpickle`), and ``isinstance`` and ``is`` hold.
-
-If pickling has failed, the smallest part that does not pickle is searched for, from the whole
-object to the first part that does not pickle by itself, and so on. The search ends at an object
-whose parts all pickle while the object itself does not: the message names this one.
-"""
+"""Pickles the functions of a job, and explains the failure if that is impossible."""
 
 from __future__ import annotations
 
@@ -30,20 +11,17 @@ from typing import Any
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.job import Job
-from map_reduce.shipping.bundle import pickle_with_cargo
-from map_reduce.shipping.items import by_value
-from map_reduce.shipping.unpicklable import (
-    _failure,
-    advice_for_function,
-    find_unpicklable,
-    without_unused,
-)
-
-# ------------------------------------------------------------------ pickling functions and items
-
+from map_reduce.shipping.bundle import pickle_with_bundle
+from map_reduce.shipping.items import pickle_by_value
+from map_reduce.shipping.unpicklable import advice_for_function, find_unpicklable, pickling_error
+from map_reduce.shipping.unused_attributes import drop_unused_attributes
 
 FUNCTIONS_BYTES_MAX = 1 << 30
 """Largest size of the functions, which every worker process holds in memory."""
+
+_ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
+
+_NESTED = 0x10  # ``inspect.CO_NESTED``, without the import
 
 
 def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) -> bytes:
@@ -59,10 +37,10 @@ def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) 
         FunctionError: a function does not pickle; the message names the object and the path to it.
             Or the functions are too large.
     """
-    return _pickled(
+    return _pickle_or_explain(
         job,
         functools.partial(
-            pickle_with_cargo, bytes_max=FUNCTIONS_BYTES_MAX, private=private, chained=chained
+            pickle_with_bundle, bytes_max=FUNCTIONS_BYTES_MAX, private=private, chained=chained
         ),
     )
 
@@ -70,35 +48,32 @@ def pickle_functions(job: Job, *, private: bool = False, chained: bool = False) 
 def pickle_functions_by_value(job: Job) -> bytes:
     """Return the same tuple, for this process: each unpickling gives functions that share no global
     with others."""
-    return _pickled(job, by_value)
+    return _pickle_or_explain(job, pickle_by_value)
 
 
-_ROLES = ("map", "reduce", "combine", "sort", "sort_values", "save_as")
-
-
-def _pickled(job: Job, pickled: Callable[[Any], bytes]) -> bytes:
+def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
     functions: tuple[Any, ...] = tuple(getattr(job, role) for role in _ROLES)
     try:
-        return pickled(_with_sums(*functions))
+        return dumps(_mark_sums(*functions))
     except (MemoryError, FunctionError):
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
-        bare = without_unused(functions, lambda value: _failure(value, pickled) is None)
+        bare = drop_unused_attributes(functions, lambda value: pickling_error(value, dumps) is None)
         if bare is not None:
             functions = bare
-            if _failure(bare, pickled) is None:
-                return pickled(_with_sums(*bare))
+            if pickling_error(bare, dumps) is None:
+                return dumps(_mark_sums(*bare))
         for role, function in zip(_ROLES, functions, strict=True):
-            found = find_unpicklable(function, pickled)
-            if found is not None:
-                advice = advice_for_function(found)
+            explanation = find_unpicklable(function, dumps)
+            if explanation is not None:
+                advice = advice_for_function(explanation)
                 raise FunctionError(
-                    f"{role} cannot be sent to workers: {found} {advice}"
+                    f"{role} cannot be sent to workers: {explanation} {advice}"
                 ) from error
         raise FunctionError(f"the functions cannot be pickled: {error}") from error
 
 
-def _with_sums(map: Any, reduce: Any, combine: Any, *others: Any) -> tuple[Any, ...]:
+def _mark_sums(map: Any, reduce: Any, combine: Any, *others: Any) -> tuple[Any, ...]:
     return map, recognised(reduce), recognised(combine), *others
 
 
@@ -114,17 +89,14 @@ def recognised(function: Any) -> Any:
     own = function.__globals__.get("__builtins__", builtins)
     if (own if isinstance(own, dict) else vars(own)).get("sum") is not sum:
         return function
-    return PlainSum(function) if _shape(function.__code__) == _SHAPE_OF_SUM else function
+    return PlainSum(function) if _code_shape(function.__code__) == _SHAPE_OF_SUM else function
 
 
 def _plain_sum(key: Any, values: Any) -> Any:
     return sum(values)
 
 
-_NESTED = 0x10  # ``inspect.CO_NESTED``, without the import
-
-
-def _shape(code: types.CodeType) -> tuple[object, ...]:
+def _code_shape(code: types.CodeType) -> tuple[object, ...]:
     """What a function does, without the names in it."""
     return (
         code.co_code,
@@ -139,4 +111,4 @@ def _shape(code: types.CodeType) -> tuple[object, ...]:
     )
 
 
-_SHAPE_OF_SUM = _shape(_plain_sum.__code__)
+_SHAPE_OF_SUM = _code_shape(_plain_sum.__code__)

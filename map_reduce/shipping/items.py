@@ -1,4 +1,11 @@
-"""Pickles the items of an input, and unpickles results, in the script."""
+"""Pickles the data that passes between the script and its jobs: items go out, results come back.
+
+Jobs and programs without these modules can also read items and results, so classes in them are sent
+with their definitions (``map_reduce/pickling``).
+
+Both ends know a class that was sent by value by an identifier. So instances that come back are of
+the client's own class (:func:`unpickle`), and ``isinstance`` and ``is`` hold.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +16,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
 from map_reduce.errors import InputTypeError, shown
-from map_reduce.pickling import (
-    PROTOCOL,
-    DataPickler,
-    ValuePickler,
-    dump_bytes,
-    markers,
-    objects,
-    rebuild,
-)
+from map_reduce.pickling import classes, markers, rebuild
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.unpicklable import find_unpicklable
 from map_reduce.util.lazy import Late
@@ -33,6 +34,13 @@ else:
     state = Late("map_reduce.pickling.state")
     machinery = Late("cloudpickle.cloudpickle")
 
+_CLASS_FACTORIES = (
+    classes.make_class,
+    classes.make_by_package,
+    classes.make_enum,
+    rebuild.make_struct,
+)
+
 
 class _MarkingPickler(ValuePickler):
     """Pickles by value, and keeps the identity of markers. Those with mutable attributes are
@@ -40,20 +48,21 @@ class _MarkingPickler(ValuePickler):
 
     def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
         super().__init__(file, protocol)
-        self._markers = markers.Registrar()
+        self._markers = markers.MarkerRegistrar()
 
     def reducer_override(self, value: Any) -> Any:
         if markers.has_containers(value):
             return NotImplemented
-        self._markers.note(value)
+        self._markers.consider(value)
         return super().reducer_override(value)
 
 
-def by_value(value: Any) -> bytes:
+def pickle_by_value(value: Any) -> bytes:
+    """Pickle all of the user's objects by value, for functions that run in this process."""
     return dump_bytes(value, _MarkingPickler)
 
 
-def _as_data(value: Any) -> bytes:
+def _pickle_data(value: Any) -> bytes:
     return dump_bytes(value, DataPickler)
 
 
@@ -67,18 +76,19 @@ def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False
     """
     try:
         if isinstance(items, FrameRows):
-            return _as_data(items)
+            return _pickle_data(items)
         plain = list(items)
         data = None if compiled is None else compiled.Pairs().dumped(plain)
-        return _as_data(plain) if data is None else data
+        return _pickle_data(plain) if data is None else data
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
-        for where, part in _parts(items, first_index, keyed):
-            found = find_unpicklable(part, _as_data)
-            if found is not None:
+        for where, part in _labelled_parts(items, first_index, keyed):
+            explanation = find_unpicklable(part, _pickle_data)
+            if explanation is not None:
                 raise InputTypeError(
-                    f"{where} cannot be sent to workers: {found} Pass what map needs to make it."
+                    f"{where} cannot be sent to workers: {explanation} "
+                    "Pass what map needs to make it."
                 ) from error
         raise InputTypeError(f"the items cannot be pickled: {error}") from error
 
@@ -98,10 +108,12 @@ def unpickle(data: bytes) -> Any:
 def unpickle_next(file: BinaryIO) -> Any:
     """Return the value of the file's next pickle, as :func:`unpickle`. Raises EOFError at its
     end."""
-    return _Unpickler(file).load()
+    return _ClassPreservingUnpickler(file).load()
 
 
-def _parts(items: Sequence[Any], first_index: int, keyed: bool) -> Iterator[tuple[str, Any]]:
+def _labelled_parts(
+    items: Sequence[Any], first_index: int, keyed: bool
+) -> Iterator[tuple[str, Any]]:
     for index, item in enumerate(items, first_index):
         if keyed:
             key, value = item
@@ -111,15 +123,7 @@ def _parts(items: Sequence[Any], first_index: int, keyed: bool) -> Iterator[tupl
             yield f"item {index}", item
 
 
-_MAKE_CLASSES = (
-    objects.make_class,
-    objects.make_by_package,
-    objects.make_enum,
-    rebuild.make_struct,
-)
-
-
-class _Unpickler(pickle.Unpickler):
+class _ClassPreservingUnpickler(pickle.Unpickler):
     """Leaves the classes that this process already has unchanged."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -127,12 +131,12 @@ class _Unpickler(pickle.Unpickler):
         self._known: set[type] = set()
 
     def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        if found in _MAKE_CLASSES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            return functools.partial(self._find_or_make, found)
-        if found in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
-            return functools.partial(self._fill, found)
-        return found
+        target = super().find_class(module, name)
+        if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            return functools.partial(self._find_or_make, target)
+        if target in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
+            return functools.partial(self._fill, target)
+        return target
 
     def _find_or_make(self, make: Any, *arguments: Any) -> type:
         known: type | None = machinery._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
@@ -141,7 +145,7 @@ class _Unpickler(pickle.Unpickler):
         self._known.add(known)  # another one would register with its installed base classes
         return known
 
-    def _fill(self, fill: Any, made: type, state: Any) -> type:
-        if made not in self._known:
-            fill(made, state)
-        return made
+    def _fill(self, fill: Any, cls: type, state: Any) -> type:
+        if cls not in self._known:
+            fill(cls, state)
+        return cls

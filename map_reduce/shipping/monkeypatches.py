@@ -1,4 +1,27 @@
-"""Finds what the script has changed in installed packages."""
+"""Finds what the script has changed in installed packages.
+
+Nodes import installed packages, so they do not see what the script did to them::
+
+    ImageFile.LOAD_TRUNCATED_IMAGES = True            sets an attribute
+    nltk.data.path.append("corpora")                  changes a list
+    yaml.SafeLoader.add_constructor("!at", place)     registers the user's own function
+    requests.get = cached_get                         replaces a function
+    del textwrap.indent                               deletes one
+    setattr(json, name, 5)                            sets one whose name the code may not show
+    mimetypes.types_map[".log"] = "text/plain"        changes an item
+    table = mimetypes.types_map                       may change it through this variable
+    torch.set_default_dtype(torch.float64)            calls a function that does so
+
+The places of such changes are read from the script's code; their present values are sent. For the
+last kind, that is what ``get_default_dtype`` returns or, without such a function, the object
+whose method is called, or the globals that the code of the function names.
+
+The code of a function also shows which attributes it uses: those that the user's own objects have
+replaced, as ``unittest.mock.patch`` does, are sent as well.
+
+This looks at ``type(value)`` only: ``isinstance`` makes lazy objects, such as Django's
+settings, do their work.
+"""
 
 from __future__ import annotations
 
@@ -19,29 +42,24 @@ from typing import Any
 
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
-from map_reduce.pickling.objects import (
-    MAINS,
-    THIS_LIBRARY,
-    is_own,
-)
-from map_reduce.pickling.pickler import Reference, dispatched_by, owner_of
+from map_reduce.pickling.introspection import dispatch_implementations, owning_module
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_own
+from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.shipping.bytecode import (
     ALIASES,
     MISSING,
     READS,
     SETS,
     SETS_BY_NAME,
-    SETS_UP,
-    PlaceInData,
-    _cells,
-    _paths,
-    code_of,
-    functions_beside,
-    imports_of,
+    SETUP_FUNCTION_NAME,
+    AttributePath,
+    attribute_paths,
+    find_imports,
     inner_code,
-    scopes,
-    texts_in,
+    iter_scopes,
+    string_constants,
 )
+from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -52,15 +70,15 @@ else:
     inspect = Late("inspect")
 
 
-_OF_THE_PROCESS = frozenset(
+_PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")
 )
-"""Modules whose attributes describe one process. ``pickling/changes.py`` copies the exceptions."""
+"""Modules whose attributes describe one process. ``process_settings.py`` copies a few of them."""
 
-_ALSO_OF_SCRIPTS = ("sys", "os")
-"""Those of them in which scripts set attributes, too, but for these:"""
+_PATCHABLE_PROCESS_MODULES = ("sys", "os")
+"""Those of them whose attributes scripts can replace, except the attributes of the interpreter."""
 
-_OF_ITS_INTERPRETER = frozenset(
+_INTERPRETER_ATTRIBUTES = frozenset(
     (
         *("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__", "environ"),
         *("argv", "orig_argv", "path", "modules", "meta_path", "path_hooks", "ps1", "ps2"),
@@ -69,10 +87,12 @@ _OF_ITS_INTERPRETER = frozenset(
     )
 )
 
-_COPIED = frozenset(("locale", "decimal", "numpy", "pandas", "socket", "warnings", "random", "csv"))
-"""Modules whose settings ``pickling/changes.py`` copies."""
+_SETTINGS_MODULES = frozenset(
+    ("locale", "decimal", "numpy", "pandas", "socket", "warnings", "random", "csv")
+)
+"""Modules whose settings ``pickling/process_settings.py`` copies."""
 
-_CHANGES = frozenset(
+_MUTATING_METHODS = frozenset(
     (
         "add",
         "append",
@@ -88,186 +108,8 @@ _CHANGES = frozenset(
 )
 _CONTAINERS = (list, dict, set)
 
-
-def changed_by_script() -> Iterator[tuple[PlaceInData, Any]]:
-    """Yield the places in installed packages that the script's code changes, and their values."""
-    main = sys.modules["__main__"]
-    used = [(vars(main), code) for code in code_of(main)]
-    codes = [*used, *functions_beside(main)]
-    imported = _imported_containers(part for _, code in codes for part in inner_code(code))
-    paths = {(id(known), *found): known for known, code in scopes(codes) for found in _paths(code)}
-    for (_, path, use), known in paths.items():
-        if use == ALIASES and (found := _place(known, path, READS, imported)) is not None:
-            if type(found[1]) in _CONTAINERS:
-                yield found
-            elif has_plain_state(found[1]):
-                imported.setdefault(id(found[1]), found[0])
-    for (_, path, use), known in paths.items():
-        if use == ALIASES:
-            continue
-        if use == SETS_BY_NAME:
-            yield from _set_by_name(known, path, texts_in(codes))
-            continue
-        if use and path == ("sys", "modules"):
-            yield path, Reference(rebuild.with_modules, (_other_names(texts_in(codes)),))
-        if not use and SETS_UP.match(path[-1]):
-            yield from _set_up_by(known, path)
-        owner = path if use else path[:-1]  # the last name can be a method's
-        found = _place(known, owner, use, imported) if owner else None
-        if found is None:
-            continue
-        place, value = found
-        if use == SETS or (type(value) in _CONTAINERS and (use or path[-1] in _CHANGES)):
-            yield place, value
-        elif not use and issubclass(type(value), type):
-            yield from _registered(place, value)
-        elif path[-1] == "register" and (dispatched := dispatched_by(value)) is not None:
-            mine = {kind: one for kind, one in dispatched[1].items() if _is_by_user(one)}
-            yield place, Reference(rebuild.with_others, (value, mine))
-
-    names = {name for _, code in used for part in inner_code(code) for name in part.co_names}
-    if hasattr(sys, "ps1") and not _cells(main):  # what was typed before is not known
-        names |= {"codecs", "register", "signal"} | _REGISTRIES.keys()
-    if "codecs" in names and not names.isdisjoint(("register", "register_error")):
-        yield ("codecs", "register"), Reference(rebuild.with_codecs, _codecs())
-    if "signal" in names:
-        handlers = {int(one): signal.getsignal(one) for one in _SIGNALS}
-        handlers = {number: one for number, one in handlers.items() if _is_by_user(one)}
-        if handlers:
-            yield ("signal", "signal"), Reference(rebuild.with_handlers, (handlers,))
-    for name in names & _REGISTRIES.keys():
-        for module, held in _REGISTRIES[name]:
-            if (value := getattr(sys.modules.get(module), held, None)) is not None:
-                yield (module, held), _entries((module, held), value)
-
-
 _SIGNALS = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that functions can send to their own process, to limit their time."""
-
-
-def _imported_containers(codes: Iterable[types.CodeType]) -> dict[int, PlaceInData]:
-    """Return where installed modules have the containers that code imports by name, by ``id``."""
-    return {
-        id(value): (statement.name, name)
-        for code in codes
-        for statement in imports_of(code)
-        if type(module := sys.modules.get(statement.name)) is types.ModuleType
-        for name in statement.names
-        if type(value := vars(module).get(name)) in _CONTAINERS  # getattr can import a package
-    }
-
-
-def _set_up_by(names: Mapping[str, Any], path: PlaceInData) -> Iterator[tuple[PlaceInData, Any]]:
-    """Yield what this function of an installed module may have set."""
-    found = _place(names, path, READS, {})
-    if found is None or found[0][0] in _COPIED:
-        return
-    (module, *inner), function = found
-    function = getattr(function, "__func__", function) if len(inner) > 1 else function
-    names = vars(sys.modules[module]) if module in sys.modules else {}
-    getter = re.sub("^set", "get", inner[-1]) if inner else ""
-    get = names.get(getter) if len(inner) == 1 else None
-    if callable(get) and getter != inner[-1] and _only_reads(get):
-        try:
-            value = get()
-        except Exception:  # noqa: BLE001  it wants to know what to get
-            return
-        yield (module, *inner), Reference(rebuild.set_again, (function, get, value))
-    elif issubclass(type(function), types.MethodType):
-        held = [name for name, value in [*names.items()] if value is function.__self__]
-        yield from (((module, name), function.__self__) for name in held)
-    else:
-        yield from _named_by(function)
-
-
-def _set_by_name(
-    names: Mapping[str, Any], path: PlaceInData, texts: set[str]
-) -> Iterator[tuple[PlaceInData, Any]]:
-    """Yield the attributes of this module or class that have one of these texts as their name."""
-    found = _place(names, path, READS, {})
-    if found is not None and issubclass(type(found[1]), type | types.ModuleType):
-        place, owner = found
-        for name in texts & vars(owner).keys():
-            yield (*place, name), vars(owner)[name]
-
-
-def _other_names(texts: set[str]) -> dict[str, types.ModuleType | None]:
-    """Return the modules that have one of these texts as a further name; None for a name that
-    cannot be imported, because the script prevents it."""
-    found = {name: sys.modules[name] for name in texts & sys.modules.keys()}
-    return {name: one for name, one in found.items() if getattr(one, "__name__", "") != name}
-
-
-def _only_reads(function: Any) -> bool:
-    """Whether it calls nothing else. So it does not open a connection or ask for a password."""
-    if type(function) is types.FunctionType:
-        code = function.__code__.co_code[::2]
-        return not any("CALL" in opcode.opname[operation] for operation in {*code})
-    return type(function) is types.BuiltinFunctionType
-
-
-def _named_by(function: Any, depth: int = 2) -> Iterator[tuple[PlaceInData, Any]]:
-    """Yield the containers that this function's code names, in its module and in others and their
-    classes, and those that such functions name which it calls."""
-    owner = owner_of(getattr(function, "__globals__", {}))
-    code = getattr(function, "__code__", None)
-    if owner is None or code is None or not depth or is_own(owner):
-        return
-    used = frozenset(code.co_names)
-    holders: list[Any] = [owner, *(vars(owner).get(name) for name in used)]
-    for holder in (*holders, *(function.__defaults__ or ())):
-        if issubclass(type(holder), types.ModuleType):
-            place: PlaceInData = (holder.__name__,)
-        elif issubclass(type(holder), type):
-            place = (holder.__module__, *holder.__qualname__.split("."))
-            yield from _registered(place, holder)
-        else:
-            continue
-        if _is_left_alone(place[0]) or is_own(sys.modules.get(place[0])):
-            continue
-        for name in used & vars(holder).keys():
-            value = vars(holder)[name]
-            kind = type(value)
-            is_own_kind = holder is owner and kind.__module__ == owner.__name__
-            if kind in (*_CONTAINERS, threading.local) or (is_own_kind and has_plain_state(value)):
-                yield (*place, name), value
-            elif SETS_UP.match(name):
-                yield from _named_by(getattr(value, "__func__", value), depth - 1)
-
-
-def _codecs() -> tuple[list[Any], dict[str, Any]]:
-    """Return the functions that search for codecs, and the handlers of errors by name."""
-    searches, handlers = _registries_of_codecs()
-    usual = type(codecs.strict_errors)
-    return searches[1:], {k: v for k, v in [*handlers.items()] if type(v) is not usual}
-
-
-@functools.cache
-def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
-    """Return Python's own list and dict. No function of Python does, so the garbage collector finds
-    them, which takes a while if there are millions of objects."""
-    search, strict = encodings.search_function, codecs.lookup_error("strict")
-    searches: list[Any] = []
-    handlers: dict[str, Any] = {}
-    for held in gc.get_referrers(search, strict):
-        if type(held) is list and held[0] is search:
-            searches = held
-        elif type(held) is dict and "surrogateescape" in held:
-            handlers = held
-    return searches, handlers
-
-
-def added_builtins() -> dict[str, Any]:
-    """Return the builtins that Python does not have by itself, or not with this value."""
-    of_console = ("_", "get_ipython") if hasattr(sys, "ps1") else ()
-    return {
-        name: value
-        for name, value in [*vars(builtins).items()]
-        if _BUILTINS.get(name, _BUILTINS) is not value
-        and not name.startswith("__")
-        and name not in of_console
-    }
-
 
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")
 
@@ -289,15 +131,7 @@ _REGISTRIES = {
 }
 """Functions that change a dict of their module, with these dicts."""
 
-
-def kinds_of_frames() -> Iterator[type]:
-    """Yield the classes of loaded packages to which others add methods."""
-    for module, names in _OF_FRAMES.items():
-        loaded = sys.modules.get(module)
-        yield from (kind for name in names if (kind := getattr(loaded, name, None)) is not None)
-
-
-_OF_FRAMES = {
+_FRAME_CLASSES = {
     "pandas": ("DataFrame", "Series", "Index"),
     "pandas.core.groupby": ("DataFrameGroupBy", "SeriesGroupBy"),
     "polars": ("DataFrame", "Series", "Expr", "LazyFrame"),
@@ -305,77 +139,280 @@ _OF_FRAMES = {
 }
 
 
-def replaced(module: types.ModuleType, code: types.CodeType) -> Iterator[tuple[PlaceInData, Any]]:
+def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
+    """Yield the places in installed packages that the script's code changes, and their values."""
+    main = sys.modules["__main__"]
+    used = [(vars(main), code) for code in script_code(main)]
+    codes = [*used, *imported_functions(main)]
+    imported = _imported_containers(part for _, code in codes for part in inner_code(code))
+    paths = {
+        (id(globals_), *resolved): globals_
+        for globals_, code in iter_scopes(codes)
+        for resolved in attribute_paths(code)
+    }
+    for (_, path, use), globals_ in paths.items():
+        if (
+            use == ALIASES
+            and (resolved := _resolve_path(globals_, path, READS, imported)) is not None
+        ):
+            if type(resolved[1]) in _CONTAINERS:
+                yield resolved
+            elif has_plain_state(resolved[1]):
+                imported.setdefault(id(resolved[1]), resolved[0])
+    for (_, path, use), globals_ in paths.items():
+        if use == ALIASES:
+            continue
+        if use == SETS_BY_NAME:
+            yield from _set_by_name(globals_, path, string_constants(codes))
+            continue
+        if use and path == ("sys", "modules"):
+            yield (
+                path,
+                DeferredCall(
+                    rebuild.add_module_aliases, (_module_aliases(string_constants(codes)),)
+                ),
+            )
+        if not use and SETUP_FUNCTION_NAME.match(path[-1]):
+            yield from _changed_by_setup_call(globals_, path)
+        owner = path if use else path[:-1]  # the last name can be a method's
+        resolved = _resolve_path(globals_, owner, use, imported) if owner else None
+        if resolved is None:
+            continue
+        place, value = resolved
+        if use == SETS or (type(value) in _CONTAINERS and (use or path[-1] in _MUTATING_METHODS)):
+            yield place, value
+        elif not use and issubclass(type(value), type):
+            yield from _user_registrations(place, value)
+        elif path[-1] == "register" and (dispatched := dispatch_implementations(value)) is not None:
+            user_entries = {
+                kind: item for kind, item in dispatched[1].items() if _is_user_object(item)
+            }
+            yield place, DeferredCall(rebuild.register_implementations, (value, user_entries))
+
+    names = {name for _, code in used for part in inner_code(code) for name in part.co_names}
+    if hasattr(sys, "ps1") and not notebook_cells(main):  # what was typed before is not known
+        names |= {"codecs", "register", "signal"} | _REGISTRIES.keys()
+    if "codecs" in names and not names.isdisjoint(("register", "register_error")):
+        yield ("codecs", "register"), DeferredCall(rebuild.register_codecs, _get_codecs())
+    if "signal" in names:
+        handlers = {int(item): signal.getsignal(item) for item in _SIGNALS}
+        handlers = {number: item for number, item in handlers.items() if _is_user_object(item)}
+        if handlers:
+            yield ("signal", "signal"), DeferredCall(rebuild.set_signal_handlers, (handlers,))
+    for name in names & _REGISTRIES.keys():
+        for module, attribute in _REGISTRIES[name]:
+            if (value := getattr(sys.modules.get(module), attribute, None)) is not None:
+                yield (module, attribute), _user_entries((module, attribute), value)
+
+
+def _imported_containers(codes: Iterable[types.CodeType]) -> dict[int, AttributePath]:
+    """Return where installed modules have the containers that code imports by name, by ``id``."""
+    return {
+        id(value): (statement.name, name)
+        for code in codes
+        for statement in find_imports(code)
+        if type(module := sys.modules.get(statement.name)) is types.ModuleType
+        for name in statement.names
+        if type(value := vars(module).get(name)) in _CONTAINERS  # getattr can import a package
+    }
+
+
+def _changed_by_setup_call(
+    names: Mapping[str, Any], path: AttributePath
+) -> Iterator[tuple[AttributePath, Any]]:
+    """Yield what this function of an installed module may have set."""
+    resolved = _resolve_path(names, path, READS, {})
+    if resolved is None or resolved[0][0] in _SETTINGS_MODULES:
+        return
+    (module, *inner), function = resolved
+    function = getattr(function, "__func__", function) if len(inner) > 1 else function
+    names = vars(sys.modules[module]) if module in sys.modules else {}
+    getter = re.sub("^set", "get", inner[-1]) if inner else ""
+    get = names.get(getter) if len(inner) == 1 else None
+    if callable(get) and getter != inner[-1] and _only_reads(get):
+        try:
+            value = get()
+        except Exception:  # noqa: BLE001  it wants to know what to get
+            return
+        yield (module, *inner), DeferredCall(rebuild.call_setter, (function, get, value))
+    elif issubclass(type(function), types.MethodType):
+        holders = [name for name, value in [*names.items()] if value is function.__self__]
+        yield from (((module, name), function.__self__) for name in holders)
+    else:
+        yield from _containers_used_by(function)
+
+
+def _set_by_name(
+    names: Mapping[str, Any], path: AttributePath, texts: set[str]
+) -> Iterator[tuple[AttributePath, Any]]:
+    """Yield the attributes of this module or class that have one of these texts as their name."""
+    resolved = _resolve_path(names, path, READS, {})
+    if resolved is not None and issubclass(type(resolved[1]), type | types.ModuleType):
+        place, owner = resolved
+        for name in texts & vars(owner).keys():
+            yield (*place, name), vars(owner)[name]
+
+
+def _module_aliases(texts: set[str]) -> dict[str, types.ModuleType | None]:
+    """Return the modules that have one of these texts as a further name; None for a name that
+    cannot be imported, because the script prevents it."""
+    modules = {name: sys.modules[name] for name in texts & sys.modules.keys()}
+    return {name: item for name, item in modules.items() if getattr(item, "__name__", "") != name}
+
+
+def _only_reads(function: Any) -> bool:
+    """Whether it calls nothing else. So it does not open a connection or ask for a password."""
+    if type(function) is types.FunctionType:
+        code = function.__code__.co_code[::2]
+        return not any("CALL" in opcode.opname[operation] for operation in {*code})
+    return type(function) is types.BuiltinFunctionType
+
+
+def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[AttributePath, Any]]:
+    """Yield the containers that this function's code names, in its module and in others and their
+    classes, and those that such functions name which it calls."""
+    owner = owning_module(getattr(function, "__globals__", {}))
+    code = getattr(function, "__code__", None)
+    if owner is None or code is None or not depth or is_own(owner):
+        return
+    used = frozenset(code.co_names)
+    holders: list[Any] = [owner, *(vars(owner).get(name) for name in used)]
+    for holder in (*holders, *(function.__defaults__ or ())):
+        if issubclass(type(holder), types.ModuleType):
+            place: AttributePath = (holder.__name__,)
+        elif issubclass(type(holder), type):
+            place = (holder.__module__, *holder.__qualname__.split("."))
+            yield from _user_registrations(place, holder)
+        else:
+            continue
+        if _is_excluded(place[0]) or is_own(sys.modules.get(place[0])):
+            continue
+        for name in used & vars(holder).keys():
+            value = vars(holder)[name]
+            kind = type(value)
+            is_own_kind = holder is owner and kind.__module__ == owner.__name__
+            if kind in (*_CONTAINERS, threading.local) or (is_own_kind and has_plain_state(value)):
+                yield (*place, name), value
+            elif SETUP_FUNCTION_NAME.match(name):
+                yield from _containers_used_by(getattr(value, "__func__", value), depth - 1)
+
+
+def _get_codecs() -> tuple[list[Any], dict[str, Any]]:
+    """Return the functions that search for codecs, and the handlers of errors by name."""
+    searches, handlers = _registries_of_codecs()
+    usual = type(codecs.strict_errors)
+    return searches[1:], {k: v for k, v in [*handlers.items()] if type(v) is not usual}
+
+
+@functools.cache
+def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
+    """Return Python's own list and dict. No function of Python does, so the garbage collector finds
+    them, which takes a while if there are millions of objects."""
+    search, strict = encodings.search_function, codecs.lookup_error("strict")
+    searches: list[Any] = []
+    handlers: dict[str, Any] = {}
+    for container in gc.get_referrers(search, strict):
+        if type(container) is list and container[0] is search:
+            searches = container
+        elif type(container) is dict and "surrogateescape" in container:
+            handlers = container
+    return searches, handlers
+
+
+def added_builtins() -> dict[str, Any]:
+    """Return the builtins that Python does not have by itself, or not with this value."""
+    console_names = ("_", "get_ipython") if hasattr(sys, "ps1") else ()
+    return {
+        name: value
+        for name, value in [*vars(builtins).items()]
+        if _BUILTINS.get(name, _BUILTINS) is not value
+        and not name.startswith("__")
+        and name not in console_names
+    }
+
+
+def frame_classes() -> Iterator[type]:
+    """Yield the classes of loaded packages to which others add methods."""
+    for module, names in _FRAME_CLASSES.items():
+        loaded = sys.modules.get(module)
+        yield from (kind for name in names if (kind := getattr(loaded, name, None)) is not None)
+
+
+def replaced_attributes(
+    module: types.ModuleType, code: types.CodeType
+) -> Iterator[tuple[AttributePath, Any]]:
     """Yield the attributes of an installed module and its classes that this code uses, and that the
     user's own objects have replaced."""
     names = {name for part in inner_code(code) for name in part.co_names}
-    if module.__name__ in _ALSO_OF_SCRIPTS:
-        names -= _OF_ITS_INTERPRETER
-    elif _is_left_alone(module.__name__):
+    if module.__name__ in _PATCHABLE_PROCESS_MODULES:
+        names -= _INTERPRETER_ATTRIBUTES
+    elif _is_excluded(module.__name__):
         return
     for name in names & vars(module).keys():
         value = vars(module)[name]
-        if _is_by_user(value):
+        if _is_user_object(value):
             yield (module.__name__, name), value
         elif issubclass(type(value), type) and value.__module__ != "builtins":
             for inner in names & vars(value).keys():
-                if _is_by_user(member := vars(value)[inner]):
+                if _is_user_object(member := vars(value)[inner]):
                     yield (module.__name__, name, inner), member
 
 
-def _is_left_alone(module: str) -> bool:
+def _is_excluded(module: str) -> bool:
     root = module.partition(".")[0]
-    return root in _OF_THE_PROCESS or root == THIS_LIBRARY
+    return root in _PROCESS_MODULES or root == THIS_LIBRARY
 
 
-def _is_by_user(value: Any) -> bool:
+def _is_user_object(value: Any) -> bool:
     """Whether the user's code has made this object."""
     if issubclass(type(value), types.MethodType):
-        return _is_by_user(value.__self__) or _is_by_user(value.__func__)
+        return _is_user_object(value.__self__) or _is_user_object(value.__func__)
     if issubclass(type(value), classmethod | staticmethod):
         value = value.__func__
     if issubclass(type(value), types.FunctionType):
-        return is_own(owner_of(value.__globals__))  # functools.wraps changes __module__
+        return is_own(owning_module(value.__globals__))  # functools.wraps changes __module__
     if issubclass(type(value), type):
         return is_own(sys.modules.get(value.__module__ or ""))
     kind = type(value).__module__
     return kind == "unittest.mock" or is_own(sys.modules.get(kind))
 
 
-def _registered(place: PlaceInData, kind: type) -> Iterator[tuple[PlaceInData, Any]]:
+def _user_registrations(place: AttributePath, kind: type) -> Iterator[tuple[AttributePath, Any]]:
     """Yield the dicts of a class that hold the user's own functions or classes."""
-    for name, held in [*vars(kind).items()]:
-        if type(held) is dict and any(map(_is_by_user, [*held.values()])):
-            yield (*place, name), _entries((*place, name), held)
+    for name, container in [*vars(kind).items()]:
+        if type(container) is dict and any(map(_is_user_object, [*container.values()])):
+            yield (*place, name), _user_entries((*place, name), container)
     if issubclass(type(kind), abc.ABCMeta):
-        found = [reference() for reference in abc._get_dump(kind)[0]]  # type: ignore[attr-defined]
-        added = [one for one in found if one is not None and _is_registered(one)]
+        subclasses = [reference() for reference in abc._get_dump(kind)[0]]  # type: ignore[attr-defined]
+        added = [item for item in subclasses if item is not None and _is_registered(item)]
         if added:
-            yield place, Reference(rebuild.with_subclasses, (kind, added))
+            yield place, DeferredCall(rebuild.register_subclasses, (kind, added))
 
 
 def _is_registered(kind: type) -> bool:
     """Whether the script may have registered this class with an abstract one of Python's."""
     root = kind.__module__.partition(".")[0]
-    return _is_by_user(kind) or (root != "builtins" and root in sys.stdlib_module_names)
+    return _is_user_object(kind) or (root != "builtins" and root in sys.stdlib_module_names)
 
 
-def _entries(place: PlaceInData, value: Any) -> Any:
+def _user_entries(place: AttributePath, value: Any) -> Any:
     """Return what adds the user's own entries to a dict; other values as they are."""
-    mine = {k: v for k, v in [*value.items()] if _is_by_user(v)} if type(value) is dict else {}
-    return Reference(rebuild.with_entries, (place, mine)) if mine else value
+    user_entries = (
+        {k: v for k, v in [*value.items()] if _is_user_object(v)} if type(value) is dict else {}
+    )
+    return DeferredCall(rebuild.add_entries, (place, user_entries)) if user_entries else value
 
 
-def _place(
-    names: Mapping[str, Any], path: PlaceInData, use: int, imported: Mapping[int, PlaceInData]
-) -> tuple[PlaceInData, Any] | None:
+def _resolve_path(
+    names: Mapping[str, Any], path: AttributePath, use: int, imported: Mapping[int, AttributePath]
+) -> tuple[AttributePath, Any] | None:
     """Return the place to which a path of the script's names leads, and its value.
 
     If code sets or deletes something that is not there, it is MISSING.
     """
     value: Any = names.get(path[0])
     if issubclass(type(value), type):
-        place: PlaceInData = (value.__module__, *value.__qualname__.split("."))
+        place: AttributePath = (value.__module__, *value.__qualname__.split("."))
     elif issubclass(type(value), types.ModuleType):
         place = (value.__name__,)
     elif id(value) in imported:
@@ -385,17 +422,19 @@ def _place(
     else:
         return None
     module = sys.modules.get(place[0])
-    if module is None or place[0] in MAINS:
+    if module is None or place[0] in MAIN_NAMES:
         return None
-    if _is_left_alone(place[0]) and not (
-        use == SETS and place[0] in _ALSO_OF_SCRIPTS and path[-1] not in _OF_ITS_INTERPRETER
+    if _is_excluded(place[0]) and not (
+        use == SETS
+        and place[0] in _PATCHABLE_PROCESS_MODULES
+        and path[-1] not in _INTERPRETER_ATTRIBUTES
     ):
         return None
     if is_own(module) and use != SETS:
         return None
     for number, name in enumerate(path[1:], 2):
         try:
-            value = _attribute(value, name, use == SETS, number == len(path))
+            value = _get_attribute(value, name, use == SETS, number == len(path))
         except Exception:  # noqa: BLE001  a user's __getattr__ can raise anything
             return None
         if value is MISSING:
@@ -409,14 +448,14 @@ def _place(
     return None if is_own(sys.modules.get(place[0])) else (place, value)
 
 
-def _attribute(owner: Any, name: str, is_set: bool, is_last: bool) -> Any:
+def _get_attribute(owner: Any, name: str, is_set: bool, is_last: bool) -> Any:
     """Return an attribute, or MISSING. Code of the object runs only if it also runs to set it."""
     if type(owner) is types.ModuleType and name in vars(owner):
-        there = vars(owner)[name]
+        static = vars(owner)[name]
     else:
-        there = inspect.getattr_static(owner, name, MISSING)
-    if there is MISSING:
+        static = inspect.getattr_static(owner, name, MISSING)
+    if static is MISSING:
         by_code = is_last and not issubclass(type(owner), type | types.ModuleType)
     else:
-        by_code = hasattr(type(there), "__set__")
-    return getattr(owner, name, MISSING) if is_set and by_code else there
+        by_code = hasattr(type(static), "__set__")
+    return getattr(owner, name, MISSING) if is_set and by_code else static

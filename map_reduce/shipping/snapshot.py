@@ -1,4 +1,4 @@
-"""Record the whole state of the user's modules as a graph (``pickling/state.py``)."""
+"""Records the whole state of the user's modules as a graph (``pickling/state.py``)."""
 
 from __future__ import annotations
 
@@ -15,15 +15,20 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple, Protocol
 
-from map_reduce.pickling import markers, objects, state, unsent
+from map_reduce.pickling import classes as pickling_classes
+from map_reduce.pickling import introspection, markers, ownership, state, unsent
 from map_reduce.pickling.changes import DEPTH_MAX, has_plain_state
-from map_reduce.pickling.introspection import is_sent_by_value, place_of
+from map_reduce.pickling.introspection import (
+    dispatch_implementations,
+    is_sent_by_value,
+    locate,
+    owning_module,
+)
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.pickling.objects import MAINS, is_own
-from map_reduce.pickling.pickler import Pickler, dispatched_by, owner_of, replaced_original
+from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.pickling.pickler import Pickler, replaced_original
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
-from map_reduce.shipping.bytecode import inner_code
-from map_reduce.shipping.modules import names_in
+from map_reduce.shipping.bytecode import inner_code, names_in
 from map_reduce.util.lazy import Late
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -45,17 +50,21 @@ LARGE_BYTES = 16 << 20
 
 _PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 
+_PROCESS_PACKAGES = frozenset(
+    ("threading", "logging", "multiprocessing", "concurrent", "asyncio", "subprocess", "tempfile")
+)
 
-class Sender(Protocol):
-    """Collects everything else that a job needs."""
+
+class DependencyCollector(Protocol):
+    """Collects the modules and the code on which the recorded objects depend."""
 
     def pickler(self, file: Any) -> Pickler:
         """Return a pickler that notes the modules that it refers to."""
 
-    def imports(self, name: str) -> bool:
+    def add_source(self, name: str) -> bool:
         """Send a module, and return whether workers make it from its source."""
 
-    def run(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
+    def add_code(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
         """Note what the code needs when it runs."""
 
     def global_value(self, value: Any) -> Any:
@@ -77,7 +86,7 @@ class _Location(NamedTuple):
 class _OpenPiece(NamedTuple):
     file: state.PieceFile
     pickler: pickle.Pickler
-    references: state.References
+    references: state.ReferenceTracker
     size: int
     digest: bytes
 
@@ -89,8 +98,8 @@ class Snapshot:
         assigned: the module attributes to which the script's code assigns, such as "db.connection".
     """
 
-    def __init__(self, sender: Sender, bytes_max: int, assigned: set[str]) -> None:
-        self._sender = sender
+    def __init__(self, collector: DependencyCollector, bytes_max: int, assigned: set[str]) -> None:
+        self._collector = collector
         self._bytes_max = bytes_max
         self._assigned = assigned
         self._installed = state.installed_globals()
@@ -99,7 +108,7 @@ class Snapshot:
         self._numbers: dict[int, int] = {}
         self._known: dict[int, int | PieceReference] = {}  # the objects that pieces can refer to
         self._new: deque[tuple[int, _Location]] = deque()
-        self._unpickled: deque[tuple[int, _Location]] = deque()
+        self._to_pickle: deque[tuple[int, _Location]] = deque()
         self._tables: dict[int, _Location] = {}
         self._writers: list[_OpenPiece] = []
         self._shared: set[int | PieceReference] = set()
@@ -109,17 +118,17 @@ class Snapshot:
         """Add modules, and everything that they refer to."""
         for module in modules:
             self._part(module, _Location(module.__name__, ""))
-        while self._new or self._unpickled:
+        while self._new or self._to_pickle:
             # Pieces come last, so that they refer to nodes instead of containing their objects.
             describe = self._describe if self._new else self._pickle
-            number, place = (self._new or self._unpickled).popleft()
+            number, location = (self._new or self._to_pickle).popleft()
             try:
-                node = describe(number, self._values[number], place)
+                node = describe(number, self._values[number], location)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  a user's metaclass can raise anything
-                signature = unsent.signature_of(self._values[number])
-                node = ObjectNode(state.UNSENT, place.name, (signature, repr(error), False))
+                fingerprint = unsent.fingerprint(self._values[number])
+                node = ObjectNode(state.UNSENT, location.name, (fingerprint, repr(error), False))
                 self._known.pop(id(self._values[number]), None)
             self._nodes[number] = node._replace(
                 is_installed=id(self._values[number]) in self._installed
@@ -132,9 +141,9 @@ class Snapshot:
         """
         numbers = sorted(reached & self._tables.keys()) or [*self._tables]
         for number in numbers:
-            place = self._tables.pop(number)
+            location = self._tables.pop(number)
             if number in reached or not self._add_tree(number):
-                self._unpickled.append((number, place))
+                self._to_pickle.append((number, location))
         self.add(())
         return bool(numbers)
 
@@ -142,12 +151,14 @@ class Snapshot:
         node, file = self._nodes[number], state.PieceFile(self._bytes_max, 2 * self._bytes_max)
         pickler = state.TreePickler(file)
         try:
-            pickler.dump(state.contents_of(node.form, self._values[number]))
+            pickler.dump(state.get_contents(node.form, self._values[number]))
         except (pickle.PicklingError, ValueError, RecursionError, state.TooLarge):
             return False
         self._nodes[number] = node._replace(piece=len(self._writers))
         digest = file.hash.digest()
-        self._writers.append(_OpenPiece(file, pickler, state.References({}), file.size, digest))
+        self._writers.append(
+            _OpenPiece(file, pickler, state.ReferenceTracker({}), file.size, digest)
+        )
         return True
 
     def reference_to(self, value: Any) -> int | PieceReference | None:
@@ -156,7 +167,7 @@ class Snapshot:
         reference, kind = self._known.get(id(value)), type(value)
         if reference is None or issubclass(kind, types.ModuleType | enum.Enum):
             return None
-        if issubclass(kind, type | types.FunctionType) and place_of(value) is not None:
+        if issubclass(kind, type | types.FunctionType) and locate(value) is not None:
             return None
         self._shared.add(reference)
         return reference
@@ -171,7 +182,7 @@ class Snapshot:
         owners = {node.piece: number for number, node in enumerate(self._nodes)}
 
         def parts_for(references: Iterable[Any]) -> list[tuple[int]]:
-            return [(one if type(one) is int else owners[one[0]],) for one in references]
+            return [(item if type(item) is int else owners[item[0]],) for item in references]
 
         todo = [*parts_for(self._shared), *(part for name in names for part in variables[name])]
         seen: set[Any] = {KEEP}
@@ -182,7 +193,7 @@ class Snapshot:
             seen.add(part)
             node, value = self._nodes[part[0]], self._values[part[0]]
             if node.form != state.MODULE:
-                todo += (one for entry in node.parts for one in entry)
+                todo += (item for entry in node.parts for item in entry)
             if node.form == state.INSTANCE:
                 todo.append(node.detail[2])
             if node.form == state.CLASS:
@@ -195,12 +206,12 @@ class Snapshot:
                 todo += (part for name in new for part in variables[name])
         return names, {part[0] for part in seen - {KEEP}}
 
-    def doubtful_caches(self, reached: set[int]) -> Iterator[tuple[str, str]]:
+    def stale_caches(self, reached: set[int]) -> Iterator[tuple[str, str]]:
         """Yield the functions with cached results that use a variable which the script sets, each
         with this variable. The results can be from before the change."""
         for value in map(self._values.__getitem__, sorted(reached)):
             if type(value) is functools._lru_cache_wrapper and value.cache_info().currsize:
-                function = objects.unwrapped(value)
+                function = introspection.unwrap(value)
                 if type(function) is types.FunctionType:
                     module, names = function.__module__, names_in(function.__code__)
                     for variable in sorted(self._assigned):
@@ -234,13 +245,13 @@ class Snapshot:
                 left -= 0 if number in needed else size
                 contained = [*references.contained.values()]
                 indexes = [0, *exported[number]] if contained else []
-                pickler.persistent_id = _nothing  # type: ignore[method-assign]
+                pickler.persistent_id = _no_persistent_id  # type: ignore[method-assign]
                 pickler.dump({index: contained[index] for index in indexes})
                 data = None if file.chunks is None else b"".join(file.chunks)
             pieces.append(PickledPiece(data, size, digest, type(pickler) is state.TreePickler))
-        return state.ModulesState([*self._with_care(reached)], pieces)
+        return state.ModulesState([*self._final_nodes(reached)], pieces)
 
-    def _with_care(self, reached: set[int]) -> Iterator[ObjectNode]:
+    def _final_nodes(self, reached: set[int]) -> Iterator[ObjectNode]:
         """Yield the nodes, and say which objects of installed classes can be changed in place.
 
         A package that makes the user's classes, such as an ORM, links its objects with these
@@ -249,75 +260,77 @@ class Snapshot:
         """
         pairs = [*zip(self._nodes, self._values, strict=True)]
         classes = (value for node, value in pairs if node.form == state.CLASS)
-        makers = {maker for kind in classes for maker in objects.makers_of(kind)}
+        packages = {package for kind in classes for package in ownership.managing_packages(kind)}
         for number, (node, value) in enumerate(pairs):
-            is_linked = str(type(value).__module__).partition(".")[0] in makers
+            is_linked = str(type(value).__module__).partition(".")[0] in packages
             if is_linked and number not in reached and node.form in (state.PICKLED, state.INSTANCE):
                 reason = "it belongs to the models, and no function names it"
-                detail = unsent.signature_of(value), reason, False
+                detail = unsent.fingerprint(value), reason, False
                 yield ObjectNode(state.UNSENT, node.name, detail, piece=node.piece)
             elif node.form == state.PICKLED:
                 yield node._replace(detail=number in reached and not is_linked)
             else:
                 yield node
 
-    # -------------------------------------------------------------- nodes
-
-    def _part(self, value: Any, place: _Location) -> Any:
+    def _part(self, value: Any, location: _Location) -> Any:
         kind = type(value)
         if kind in ATOMS and (kind not in (str, bytes) or len(value) <= ATOM_BYTES_MAX):
             return value
         if id(value) not in self._numbers:
             self._numbers[id(value)] = len(self._nodes)
-            self._new.append((len(self._nodes), place))
-            self._nodes.append(ObjectNode(state.PICKLED, place.name))
+            self._new.append((len(self._nodes), location))
+            self._nodes.append(ObjectNode(state.PICKLED, location.name))
             self._values.append(value)
         return (self._numbers[id(value)],)
 
-    def _describe(self, number: int, value: Any, place: _Location) -> ObjectNode:
-        if (name := self._name_of(value)) is not None:
-            return ObjectNode(state.NAMED, place.name, name)
-        form = self._form_of(value)
+    def _describe(self, number: int, value: Any, location: _Location) -> ObjectNode:
+        if (name := self._installed_name(value)) is not None:
+            return ObjectNode(state.NAMED, location.name, name)
+        form = self._choose_form(value)
         if form == state.PICKLED:
-            self._unpickled.append((number, place))
-            return ObjectNode(form, place.name)
+            self._to_pickle.append((number, location))
+            return ObjectNode(form, location.name)
         if form != state.COMPOSED:
             self._known[id(value)] = number
         token = markers.register(value) if markers.is_marker(value) else None
-        node = ObjectNode(form, place.name, self._detail_of(form, value, place), token=token)
+        node = ObjectNode(
+            form, location.name, self._make_detail(form, value, location), token=token
+        )
         if form == state.MARKER:
             return node
         if form == state.CLASS and node.detail[1] is not None:
-            self._unpickled.append((number, place))
+            self._to_pickle.append((number, location))
         if form in (state.INSTANCE, state.MAPPING, state.COLLECTION):
             is_large = form != state.INSTANCE and len(value) > ENTRIES_MAX
-            self._containers += bool(place.level)
-            is_deep = place.level > LEVELS_MAX or (place.level and self._containers > NODES_MAX)
+            self._containers += bool(location.level)
+            is_deep = location.level > LEVELS_MAX or (
+                location.level and self._containers > NODES_MAX
+            )
             if is_large and len(value) > TABLE_ENTRIES:
-                self._tables[number] = place
+                self._tables[number] = location
                 return node
             if is_large or is_deep or type(value) is set:
-                self._unpickled.append((number, place))
+                self._to_pickle.append((number, location))
                 return node
-        return node._replace(parts=self._parts(form, value, place))
+        return node._replace(parts=self._parts(form, value, location))
 
-    def _name_of(self, value: Any) -> tuple[str, str] | None:
+    def _installed_name(self, value: Any) -> tuple[str, str] | None:
         """Return the module and name of an object that workers get from an installed module."""
         kind = type(value)
         if issubclass(kind, types.ModuleType):
             is_named = sys.modules.get(value.__name__) is value and not is_own(value)
             return (value.__name__, "") if is_named else None
         if issubclass(kind, type | types.FunctionType):
-            place = place_of(value)
-            if place is None or is_own(place[0]) or is_sent_by_value(place[0]):
+            named = locate(value)
+            if named is None or is_own(named[0]) or is_sent_by_value(named[0]):
                 return None
-            is_users = kind is types.FunctionType and is_own(owner_of(value.__globals__))
-            return None if is_users else (place[0].__name__, place[1])
+            is_users = kind is types.FunctionType and is_own(owning_module(value.__globals__))
+            return None if is_users else (named[0].__name__, named[1])
         home = self._installed.get(id(value))
-        is_proxy = hasattr(kind, "__getattr__") and not objects.is_by_user(kind)
+        is_proxy = hasattr(kind, "__getattr__") and not ownership.is_user_class(kind)
         return home if home and (is_proxy or home[0] in ("sys", "os", "posix")) else None
 
-    def _form_of(self, value: Any) -> int:
+    def _choose_form(self, value: Any) -> int:
         kind: Any = type(value)
         if id(value) in self._known:  # it is inside a piece
             return state.PICKLED
@@ -326,14 +339,20 @@ class Snapshot:
             return state.MODULE if is_listed and self._is_imported(value) else state.PICKLED
         if issubclass(kind, type):
             is_imported = self._is_imported(sys.modules.get(value.__module__))
-            return state.CLASS if is_imported and not objects.made_of(value) else state.PICKLED
+            return (
+                state.CLASS
+                if is_imported and not pickling_classes.reduce_derived_class(value)
+                else state.PICKLED
+            )
         if kind is types.FunctionType:
-            return self._form_of_function(value)
+            return self._choose_function_form(value)
         if kind is object:
             return state.PICKLED if id(value) in self._installed else state.MARKER
         if kind in state.COMPOSITIONS:
             is_large = kind is tuple and len(value) > ENTRIES_MAX
-            is_foreign = kind is types.MethodType and not objects.is_by_user(type(value.__self__))
+            is_foreign = kind is types.MethodType and not ownership.is_user_class(
+                type(value.__self__)
+            )
             is_foreign |= hasattr(kind, "cache_info") and not is_own(
                 sys.modules.get(value.__module__)
             )
@@ -347,35 +366,35 @@ class Snapshot:
                 sys.modules.get(kind.__module__)
             )
             return state.INSTANCE if is_member else state.PICKLED
-        is_plain = markers.is_marker_class(kind) and not objects.makers_of(kind)
+        is_plain = markers.is_marker_class(kind) and not ownership.managing_packages(kind)
         return state.INSTANCE if is_plain or kind in _PLAIN_CLASSES else state.PICKLED
 
-    def _form_of_function(self, function: types.FunctionType) -> int:
-        if dispatched_by(function) is not None:
-            return state.PICKLED if function.__module__ in MAINS else state.DISPATCHER
-        owner = owner_of(function.__globals__)
-        if owner is None or function.__module__ in MAINS or replaced_original(function):
+    def _choose_function_form(self, function: types.FunctionType) -> int:
+        if dispatch_implementations(function) is not None:
+            return state.PICKLED if function.__module__ in MAIN_NAMES else state.DISPATCHER
+        owner = owning_module(function.__globals__)
+        if owner is None or function.__module__ in MAIN_NAMES or replaced_original(function):
             return state.PICKLED
         if not is_own(owner):  # a decorator of an installed package has made it
             return state.FUNCTION
         if not self._is_imported(owner):
             return state.PICKLED
-        self._sender.run(function.__code__, function.__globals__)
+        self._collector.add_code(function.__code__, function.__globals__)
         return state.FUNCTION
 
     def _is_imported(self, module: types.ModuleType | None) -> bool:
-        if module is None or module.__name__ in MAINS or not is_own(module):
+        if module is None or module.__name__ in MAIN_NAMES or not is_own(module):
             return False
-        return self._sender.imports(module.__name__)
+        return self._collector.add_source(module.__name__)
 
-    def _detail_of(self, form: int, value: Any, place: _Location, refusal: str = "") -> Any:
+    def _make_detail(self, form: int, value: Any, location: _Location, refusal: str = "") -> Any:
         kind = type(value)
         if form == state.MODULE:
             return value.__name__
         if form == state.CLASS:
             for base in value.__bases__:
                 self._part(base, _Location(base.__qualname__, ""))
-            identifier = None if place_of(value) else machinery._get_or_create_tracker_id(value)
+            identifier = None if locate(value) else machinery._get_or_create_tracker_id(value)
             return (value.__module__, value.__qualname__), identifier
         if form == state.FUNCTION:
             return value.__globals__["__name__"], marshal.dumps(value.__code__)
@@ -385,40 +404,38 @@ class Snapshot:
             return None
         variant = value.maxlen if kind is deque else None
         variant = value._name_ if issubclass(kind, enum.Enum) else variant
-        factory = self._part(value.default_factory, place) if kind is defaultdict else None
+        factory = self._part(value.default_factory, location) if kind is defaultdict else None
         name = kind.__module__, kind.__qualname__
-        return name, variant, self._part(kind, place), factory, refusal
+        return name, variant, self._part(kind, location), factory, refusal
 
-    def _parts(self, form: int, value: Any, place: _Location) -> list[tuple[Any, Any]]:
+    def _parts(self, form: int, value: Any, location: _Location) -> list[tuple[Any, Any]]:
         is_data = form in (state.INSTANCE, state.MAPPING, state.COLLECTION) or type(value) is tuple
-        level = place.level + 1 if is_data else 0
-        is_kept = _kept_by(form, value)
+        level = location.level + 1 if is_data else 0
+        is_kept = _import_made_test(form, value)
         parts = []
-        for key, held in state.entries_of(form, value):
+        for key, member in state.get_entries(form, value):
             if form == state.FUNCTION and type(key) is int:
                 variable = value.__code__.co_freevars[key]
-                name = f"the variable {variable!r} of {place.name}"
+                name = f"the variable {variable!r} of {location.name}"
             elif form in (state.CELL, state.COMPOSED) and not is_data:
-                name, variable = place.name, place.variable
+                name, variable = location.name, location.variable
             elif type(key) is str and form != state.MAPPING:
-                name, variable = f"{place.name}.{key}", key
+                name, variable = f"{location.name}.{key}", key
             else:
                 shown = repr(key)[:40] if type(key) in ATOMS else "…"
-                name, variable = f"{place.name}[{shown}]", place.variable
-            inner = _Location(name, variable, level, place.installed_level)
-            if is_kept(key, held):
+                name, variable = f"{location.name}[{shown}]", location.variable
+            inner = _Location(name, variable, level, location.installed_level)
+            if is_kept(key, member):
                 parts.append((key, KEEP))
                 continue
-            part = self._part(held, inner)
+            part = self._part(member, inner)
             parts.append((self._part(key, inner), part))
         return parts
 
-    # -------------------------------------------------------------- pieces
-
-    def _pickle(self, number: int, value: Any, place: _Location) -> ObjectNode:
+    def _pickle(self, number: int, value: Any, location: _Location) -> ObjectNode:
         node = self._nodes[number]
         try:
-            return node._replace(piece=self._piece_for(node, value, place))
+            return node._replace(piece=self._piece_for(node, value, location))
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
@@ -426,34 +443,34 @@ class Snapshot:
         if node.form == state.CLASS:
             return node
         if node.form != state.PICKLED:
-            return node._replace(parts=self._parts(node.form, value, place))
-        signature = unsent.signature_of(value)
+            return node._replace(parts=self._parts(node.form, value, location))
+        fingerprint = unsent.fingerprint(value)
         reason = (
-            f"it is a {signature[0]}, which cannot be pickled{failure}, and the import makes "
+            f"it is a {fingerprint[0]}, which cannot be pickled{failure}, and the import makes "
             "another value"
         )
-        is_users = objects.is_by_user(type(value))
-        if place.installed_level < DEPTH_MAX and _is_attributes_only(value):
+        is_users = ownership.is_user_class(type(value))
+        if location.installed_level < DEPTH_MAX and _is_attributes_only(value):
             self._known[id(value)] = number
-            inner = place._replace(installed_level=place.installed_level + (not is_users))
-            detail = self._detail_of(state.INSTANCE, value, place, reason)
+            inner = location._replace(installed_level=location.installed_level + (not is_users))
+            detail = self._make_detail(state.INSTANCE, value, location, reason)
             return ObjectNode(
-                state.INSTANCE, place.name, detail, self._parts(state.INSTANCE, value, inner)
+                state.INSTANCE, location.name, detail, self._parts(state.INSTANCE, value, inner)
             )
-        if place.name in self._assigned and len(signature) == 1:
-            signature = ()  # nothing shows that the import makes an equal one
-        is_optional = place.installed_level > 0 or place.variable in self._made_on_demand()
-        return ObjectNode(state.UNSENT, place.name, (signature, reason, is_optional))
+        if location.name in self._assigned and len(fingerprint) == 1:
+            fingerprint = ()  # nothing shows that the import makes an equal one
+        is_optional = location.installed_level > 0 or location.variable in self._lazy_variables()
+        return ObjectNode(state.UNSENT, location.name, (fingerprint, reason, is_optional))
 
-    def _piece_for(self, node: ObjectNode, value: Any, place: _Location) -> int:
+    def _piece_for(self, node: ObjectNode, value: Any, location: _Location) -> int:
         is_contents = node.form not in (state.PICKLED, state.CLASS)
-        content = state.contents_of(node.form, value) if is_contents else value
-        if node.form == state.PICKLED and not place.level:
-            content = self._sender.global_value(value)
+        content = state.get_contents(node.form, value) if is_contents else value
+        if node.form == state.PICKLED and not location.level:
+            content = self._collector.global_value(value)
         if type(value) is io.TextIOWrapper and os.fstat(value.fileno()).st_size > LARGE_BYTES:
             raise ValueError("the file is too large to be copied")
-        file, references = state.PieceFile(2 * self._bytes_max), state.References(self._known)
-        pickler = self._sender.pickler(file)
+        file, references = state.PieceFile(2 * self._bytes_max), state.ReferenceTracker(self._known)
+        pickler = self._collector.pickler(file)
         if not (is_contents and state.is_flat(content)):
             pickler.persistent_id = references.persistent_id  # type: ignore[method-assign]
         defined = self._known.pop(id(value)) if node.form == state.CLASS else None
@@ -467,7 +484,7 @@ class Snapshot:
         self._known.update((key, (number, at)) for at, key in enumerate(references.contained))
         return number
 
-    def _made_on_demand(self) -> set[str]:
+    def _lazy_variables(self) -> set[str]:
         """Return the variables that the modules fill when they are first needed."""
         codes = (
             value.__code__
@@ -477,24 +494,19 @@ class Snapshot:
         return {name for code in codes for name in _filled_on_demand(code)}
 
 
-def _nothing(value: Any) -> None:
+def _no_persistent_id(value: Any) -> None:
     """Return no persistent id."""
 
 
 def _is_attributes_only(value: Any) -> bool:
     """Whether the attributes of an object that does not pickle can be sent one by one."""
     kind: Any = type(value)
-    is_of_python = kind.__module__.partition(".")[0] in _OF_THE_PROCESS
+    is_of_python = kind.__module__.partition(".")[0] in _PROCESS_PACKAGES
     is_compiled = kind.__new__ is not object.__new__ and not hasattr(kind.__new__, "__code__")
     return not is_compiled and not is_of_python and has_plain_state(value)
 
 
-_OF_THE_PROCESS = frozenset(
-    ("threading", "logging", "multiprocessing", "concurrent", "asyncio", "subprocess", "tempfile")
-)
-
-
-def _kept_by(form: int, owner: Any) -> Callable[[Any, Any], bool]:
+def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
     """Return a test for entries that Python or an installed package makes during the import."""
     if form == state.MODULE:
         return lambda name, value: (
@@ -508,30 +520,32 @@ def _kept_by(form: int, owner: Any) -> Callable[[Any, Any], bool]:
         )
     if form != state.CLASS:
         return lambda key, value: False
-    makers = objects.makers_of(owner)
+    packages = ownership.managing_packages(owner)
 
     def is_kept(name: str, value: Any) -> bool:
         kind = type(value)
         function = getattr(value, "__func__", None) if kind in state.COMPOSITIONS else value
         if type(function) is types.FunctionType:
             is_generated = function.__code__.co_filename.startswith("<")
-            module = owner_of(function.__globals__)
-            if module is None or (is_generated and module.__name__ not in MAINS):
+            module = owning_module(function.__globals__)
+            if module is None or (is_generated and module.__name__ not in MAIN_NAMES):
                 return True
             return not is_own(module) and (
-                module.__name__.partition(".")[0] in makers or name.startswith("__")
+                module.__name__.partition(".")[0] in packages or name.startswith("__")
             )
         if name.startswith("__"):
-            return bool(makers) or kind not in ATOMS or name in ("__module__", "__firstlineno__")
+            return bool(packages) or kind not in ATOMS or name in ("__module__", "__firstlineno__")
         if name in ("_abc_impl", "_is_protocol", "_field_defaults"):
             return True
         if issubclass(owner, enum.Enum) and name.startswith("_") and name.endswith("_"):
             return True
         if kind is property:
-            return bool(makers) and not is_own(owner_of(getattr(value.fget, "__globals__", {})))
+            return bool(packages) and not is_own(
+                owning_module(getattr(value.fget, "__globals__", {}))
+            )
         is_sent = kind in state.COMPOSITIONS or kind.__module__ == "functools"
-        is_descriptor = hasattr(kind, "__get__") and not (is_sent or objects.is_by_user(kind))
-        return is_descriptor or kind.__module__.partition(".")[0] in makers
+        is_descriptor = hasattr(kind, "__get__") and not (is_sent or ownership.is_user_class(kind))
+        return is_descriptor or kind.__module__.partition(".")[0] in packages
 
     return is_kept
 
@@ -542,7 +556,7 @@ def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
 
     Workers can make such a value themselves, so it is no error if it cannot be sent.
     """
-    found: set[str] = set()
+    variables: set[str] = set()
     for part in inner_code(code):
         read: set[str] = set()
         tested: set[str] = set()
@@ -556,7 +570,7 @@ def _filled_on_demand(code: types.CodeType) -> frozenset[str]:
             elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
                 is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
                 if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
-                    found |= tested & {step.argval}
+                    variables |= tested & {step.argval}
             elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
-                found |= tested & {steps[at - 2].argval, steps[at - 1].argval}
-    return frozenset(found)
+                variables |= tested & {steps[at - 2].argval, steps[at - 1].argval}
+    return frozenset(variables)

@@ -16,7 +16,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.interrupts import undisturbed
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobCancelledError, JobLostError
-from map_reduce.pickling.rebuild import HERE
+from map_reduce.pickling.process_state import HERE
 
 WAIT_S = 60.0
 ENDLESS = range(1000)

@@ -126,7 +126,7 @@ def exact_total(key: int, values: list[int]) -> Decimal:
 def test_a_client_unpickles_results_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[str] = []
 
-    class Watched(items._Unpickler):
+    class Watched(items._ClassPreservingUnpickler):
         def load(self) -> object:
             opened.append(sys._getframe(2).f_globals["__name__"])
             return super().load()
@@ -134,7 +134,7 @@ def test_a_client_unpickles_results_and_nothing_else(monkeypatch: pytest.MonkeyP
     def never(*args: object, **kwargs: object) -> object:
         raise AssertionError("something is unpickled where nothing should be")
 
-    monkeypatch.setattr(items, "_Unpickler", Watched)
+    monkeypatch.setattr(items, "_ClassPreservingUnpickler", Watched)
     for name in ("load", "loads"):
         monkeypatch.setattr(pickle, name, never)
     with (

@@ -67,7 +67,7 @@ def test_workers_make_no_dict_to_look_plain_results_up(server, name):
 
     def look_up(_, key):
         value = held[key]
-        assert not isinstance(held._held, dict)
+        assert not isinstance(held._contents, dict)
         return [(key, value)]
 
     later = server.startup([*RESULTS[name]], look_up, lambda _, one: one[0])

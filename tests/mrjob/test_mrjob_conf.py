@@ -9,7 +9,7 @@ import pytest
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob import MRJob
-from map_reduce.mrjob.options import Conf, conf_of
+from map_reduce.mrjob.conf import RunnerConf, read_conf
 
 BASE = """
 runners:
@@ -47,35 +47,35 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_files_are_joined_as_they_always_were(home: Path) -> None:
-    assert conf_of(None, None) == Conf(
+    assert read_conf(None, None) == RunnerConf(
         cmdenv={"PATH": "/own:/base", "TZ": "Europe/Paris"},
         jobconf={"compress": True},
         upload_files=[f"{home}/a.txt", f"{home}/b.txt"],
         setup=["third"],
         num_cores=2,
-        told=f"{home}/base.conf has region",
+        ignored=f"{home}/base.conf has region",
     )
 
 
 def test_each_place_has_options_of_its_own(home: Path) -> None:
-    assert conf_of("local", None) == Conf(label="local")
-    assert conf_of("10.0.0.5:9000", None).setup == ["first", "second"]
-    assert conf_of("emr", None) == Conf()
+    assert read_conf("local", None) == RunnerConf(label="local")
+    assert read_conf("10.0.0.5:9000", None).setup == ["first", "second"]
+    assert read_conf("emr", None) == RunnerConf()
 
 
 def test_files_can_be_named_or_left_out(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def of(*arguments: str) -> Conf:
-        return conf_of(None, MRJob([*arguments]).options.conf_paths)
+    def of(*arguments: str) -> RunnerConf:
+        return read_conf(None, MRJob([*arguments]).options.conf_paths)
 
     (home / "other.conf").write_text('{"runners": {"inline": {"label": "other"}}}')
     assert of("-c", "~/base.conf", "-c", "~/other.conf").label == "other"
-    assert of("-c", "~/base.conf", "--no-conf") == Conf()
+    assert of("-c", "~/base.conf", "--no-conf") == RunnerConf()
     monkeypatch.setenv("MRJOB_CONF", "$HOME/other.conf")
-    assert of() == Conf(label="other")
+    assert of() == RunnerConf(label="other")
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "ignored"),
     [
         ("runners: [inline]", "must have `runners:`"),
         ("runners: {inline: {cmdenv: TZ}}", "cmdenv of inline: 'TZ' is not a mapping"),
@@ -84,14 +84,16 @@ def test_files_can_be_named_or_left_out(home: Path, monkeypatch: pytest.MonkeyPa
         ("include: no-such.conf", "no-such.conf cannot be read"),
     ],
 )
-def test_an_error_in_a_configuration_file_names_the_file(home: Path, text: str, told: str) -> None:
+def test_an_error_in_a_configuration_file_names_the_file(
+    home: Path, text: str, ignored: str
+) -> None:
     (home / ".mrjob.conf").write_text(text)
-    with pytest.raises(ConfigError, match=told) as raised:
-        conf_of(None, None)
+    with pytest.raises(ConfigError, match=ignored) as raised:
+        read_conf(None, None)
     assert str(home) in str(raised.value)
 
 
 def test_yaml_needs_a_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
     with pytest.raises(ConfigError, match=r"pip install 'map-reduce\[mrjob\]'"):
-        conf_of(None, None)
+        read_conf(None, None)

@@ -8,8 +8,8 @@ import pytest
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob import MRJob, MRStep
-from map_reduce.mrjob.compat import jobconf_from_dict, jobconf_from_env, variables_of
-from map_reduce.mrjob.options import check_foreign, paths_of, settings_of
+from map_reduce.mrjob.compat import jobconf_from_dict, jobconf_from_env, jobconf_to_env
+from map_reduce.mrjob.options import check_foreign, parse_settings, split_paths
 from map_reduce.mrjob.parse import parse_mr_job_stderr
 from map_reduce.mrjob.step import JarStep
 from map_reduce.mrjob.util import cmd_line, file_ext, to_lines
@@ -88,8 +88,8 @@ def test_options_of_hadoop_are_named_or_refused():
     with pytest.raises(ConfigError, match="--libjars is not supported"):
         check_foreign(Region(["--libjars", "a.jar"])._mrjob.foreign_options)
     with pytest.raises(ConfigError, match="write NAME=VALUE"):
-        settings_of(["a"], "--jobconf")
-    assert paths_of(["a,b", "c"]) == ["a", "b", "c"]
+        parse_settings(["a"], "--jobconf")
+    assert split_paths(["a,b", "c"]) == ["a", "b", "c"]
 
 
 def test_steps_are_made_of_the_functions_that_there_are():
@@ -129,7 +129,7 @@ def test_steps_in_java_are_refused():
 
 
 def test_settings_are_found_by_either_name(monkeypatch):
-    for name, value in variables_of({"map.input.file": "a.txt", "x.y-z": 1}).items():
+    for name, value in jobconf_to_env({"map.input.file": "a.txt", "x.y-z": 1}).items():
         monkeypatch.setenv(name, value)
     assert jobconf_from_env("mapreduce.map.input.file") == "a.txt"
     assert jobconf_from_env("map.input.file") == "a.txt"

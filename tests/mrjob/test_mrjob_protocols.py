@@ -69,6 +69,6 @@ def test_json_is_that_of_the_standard_library(value):
     assert repr(protocol.read(line)[1]) == repr(json.loads(line))
 
 
-def test_a_line_without_a_tab_is_told():
+def test_a_line_without_a_tab_is_reported():
     with pytest.raises(ValueError, match="a key, a tab and a value, not b'abc'"):
         protocols.JSONProtocol().read(b"abc")

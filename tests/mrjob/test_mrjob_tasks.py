@@ -10,42 +10,44 @@ import pytest
 
 from map_reduce.counters import counting
 from map_reduce.errors import ConfigError, InputMissingError
-from map_reduce.mrjob import MRJob, tasks
-from map_reduce.mrjob.commands import Command, SentFiles
-from map_reduce.mrjob.stages import whole_task
-from map_reduce.mrjob.tasks import Bundles, Combined, Program
+from map_reduce.mrjob import MRJob, sinks
+from map_reduce.mrjob.commands import ShellCommand
+from map_reduce.mrjob.program import Program
+from map_reduce.mrjob.sinks import BundleSink, CombinerSink
+from map_reduce.mrjob.stages import run_stage
+from map_reduce.mrjob.uploads import UploadedFiles
 
 
 def through(command, lines):
-    return [*whole_task(command, chain.from_iterable(map(command.feed, lines)))]
+    return [*run_stage(command, chain.from_iterable(map(command.feed, lines)))]
 
 
 def test_a_command_gets_more_than_a_pipe_holds():
     lines = [b"%06d" % number for number in range(50_000)]
-    assert through(Command("cat"), lines) == lines
-    assert through(Command("tail -n 1"), lines) == lines[-1:]
+    assert through(ShellCommand("cat"), lines) == lines
+    assert through(ShellCommand("tail -n 1"), lines) == lines[-1:]
 
 
 def test_a_command_can_stop_reading():
-    assert through(Command("head -n 1"), [b"a" * 100] * 10_000) == [b"a" * 100]
+    assert through(ShellCommand("head -n 1"), [b"a" * 100] * 10_000) == [b"a" * 100]
 
 
 def test_a_command_counts_as_on_hadoop(capfd):
     text = "cat; echo reporter:counter:a,b,2 >&2; echo reporter:status:here >&2; echo x >&2"
     with counting() as counted:
-        assert through(Command(text), []) == []
+        assert through(ShellCommand(text), []) == []
     assert counted == {"a,b": 2}
     assert capfd.readouterr().err == "here\nx\n"
 
 
 def test_only_filters_can_fail():
-    assert through(Command("grep a", may_fail=True), [b"b"]) == []
+    assert through(ShellCommand("grep a", may_fail=True), [b"b"]) == []
     with pytest.raises(RuntimeError, match=r"'grep a' ended with status 1: .*\|\| true"):
-        through(Command("grep a"), [b"b"])
+        through(ShellCommand("grep a"), [b"b"])
 
 
 def test_lines_without_a_reducer_stay_in_order():
-    bundles = Bundles()
+    bundles = BundleSink()
     given = []
     for place in range(2000):
         given += bundles.take([b"%0100d" % place] * (place % 2), place)
@@ -62,8 +64,8 @@ class Sums(MRJob):
 
 @pytest.mark.parametrize("keys", [3, 1000])
 def test_a_combiner_runs_when_there_are_many_pairs(keys, monkeypatch):
-    monkeypatch.setattr(tasks, "PAIRS_COMBINED", 100)
-    sink = Combined(Program(Sums, [], SentFiles(), {}), 0)
+    monkeypatch.setattr(sinks, "PAIRS_COMBINED", 100)
+    sink = CombinerSink(Program(Sums, [], UploadedFiles(), {}), 0)
     given = []
     for number in range(3000):
         given += sink.take([b"%d\t1" % (number % keys)], None)
@@ -87,7 +89,7 @@ def given(tmp_path):
 
 @pytest.mark.parametrize("in_place", [True, False])
 def test_files_lie_beside_the_program(given, tmp_path, in_place):
-    files = SentFiles(
+    files = UploadedFiles(
         [f"{given}/words.txt"],
         [f"{given}/data"],
         [f"{given}/packed.tar.gz#packed"],
@@ -106,6 +108,6 @@ def test_files_lie_beside_the_program(given, tmp_path, in_place):
 
 def test_files_that_cannot_be_sent(given):
     with pytest.raises(ConfigError, match="in the program's folder"):
-        SentFiles([f"{given}/words.txt", f"{given}/data/deep/b.txt#words.txt"])
+        UploadedFiles([f"{given}/words.txt", f"{given}/data/deep/b.txt#words.txt"])
     with pytest.raises(InputMissingError, match=r"no\.txt"):
-        SentFiles([f"{given}/no.txt"])
+        UploadedFiles([f"{given}/no.txt"])

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.errors import BadKeyError
-from map_reduce.pickling.results import Broadcast, BroadcastDict
+from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="installed without the compiled part")
@@ -83,7 +83,7 @@ def test_it_has_the_same_methods_in_the_script_and_in_workers(value, was_read):
 def test_keys_of_other_plain_types_need_no_dict():
     held = arrived(pickles_of({"a": 1, 1: 2}))
     assert [*map(held.get, [None, b"a", ("a",), 2**70, True])] == [None] * 4 + [2]
-    assert not isinstance(held._held, dict)
+    assert not isinstance(held._contents, dict)
 
 
 def test_many_keys():

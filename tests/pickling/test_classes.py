@@ -12,7 +12,8 @@ from typing import ClassVar, Generic, NamedTuple, Protocol, TypedDict, TypeVar, 
 
 import pytest
 
-from map_reduce.pickling import ValuePickler, dump_bytes, objects
+from map_reduce.pickling import classes
+from map_reduce.pickling.pickler import ValuePickler, dump_bytes
 
 PLUGINS = []
 
@@ -303,12 +304,12 @@ def test_it_is_the_same_elsewhere(case, elsewhere):
     assert elsewhere[case] == SEEN[case]()
 
 
-def test_other_threads_are_told_of_subclasses_meanwhile():
+def test_subclass_hooks_still_run_in_other_threads():
     def define():
         type("Late", (Plugin,), {})
 
     told = len(PLUGINS)
-    with objects._silent(Plugin):
+    with classes._suppress_subclass_hook(Plugin):
         type("Unheard", (Plugin,), {})
         thread = threading.Thread(target=define)
         thread.start()

@@ -9,11 +9,11 @@ import wave
 
 import pytest
 
-from map_reduce.pickling import changes, dumps, process_settings
-from map_reduce.pickling.changes import change_of
-from map_reduce.shipping import bytecode
-from map_reduce.shipping.bundle import _Gathering
-from map_reduce.shipping.bytecode import CHANGES_ITEM, READS, SETS, _paths
+from map_reduce.pickling import changes, dumps, import_hooks, process_settings
+from map_reduce.pickling.changes import encode_change
+from map_reduce.shipping import bytecode, monkeypatches
+from map_reduce.shipping.bundle import BundleBuilder
+from map_reduce.shipping.bytecode import CHANGES_ITEM, READS, SETS, attribute_paths
 from map_reduce.shipping.monkeypatches import changed_by_script
 
 
@@ -42,7 +42,7 @@ def test_a_package_that_was_only_looked_for_is_changed_when_it_is_imported(tmp_p
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
     changes.change_installed({"rates": {"TAX": 2}, "depot.north": {"COUNT": 2}})
-    changes.when_imported({"rates": lambda module: setattr(module, "IS_SEEN", True)})
+    import_hooks.when_imported({"rates": lambda module: setattr(module, "IS_SEEN", True)})
     assert importlib.util.find_spec("rates") is not None
     assert importlib.util.find_spec("rates").loader.get_source("rates") == "TAX = 1\n"
     rates, north = (importlib.import_module(name) for name in ("rates", "depot.north"))
@@ -120,13 +120,15 @@ def test_an_object_that_refers_to_itself_is_described_once():
             self.data = "its data"
             self.itself = self
 
-    assert change_of(Client(), dumps) == {"data": "its data"}
+    assert encode_change(Client(), dumps) == {"data": "its data"}
 
 
 def test_the_use_of_each_name_in_code_is_found():
     text = "a.b.c += [1]\na.d = a.b.e\ndel a.f\na.g['x'] = 1\na.h[a.i]['x'] += 1\ndel j['x']\n"
     text += "j[k] = a.l[k]\nj[k] = max(a.m[k], len(a.n))"
-    found = {".".join(path): use for path, use in _paths(compile(text, "<script>", "exec"))}
+    found = {
+        ".".join(path): use for path, use in attribute_paths(compile(text, "<script>", "exec"))
+    }
     assert found == {
         **dict.fromkeys(("a.b.c", "a.d", "a.f"), SETS),
         **dict.fromkeys(("a.g", "a.h", "j"), CHANGES_ITEM),
@@ -152,8 +154,8 @@ def test_attributes_that_a_script_has_set_are_found_with_their_values(monkeypatc
     text = "wave.EMPTY = wave.slots.level = wave.names.a = 0\ndel wave.gone\nfrom wave import More"
     code = compile(text, "<script>", "exec")
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
-    monkeypatch.setattr(bytecode, "code_of", lambda main: [code])
-    monkeypatch.setattr(bytecode, "functions_beside", lambda main: [])
+    monkeypatch.setattr(monkeypatches, "script_code", lambda main: [code])
+    monkeypatch.setattr(monkeypatches, "imported_functions", lambda main: [])
     assert dict(changed_by_script()) == {
         ("wave", "EMPTY"): b"",
         ("wave", "slots", "level"): 5,
@@ -185,7 +187,7 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
     one = importlib.import_module("redact").Redact()
     logger.addFilter(one)
     try:
-        sent = _Gathering(1 << 20).cargo(private=False).sources
+        sent = BundleBuilder(1 << 20).build(private=False).sources
         assert "redact" in [module.name for module in sent]
     finally:
         logger.removeFilter(one)
@@ -197,7 +199,7 @@ def test_a_setting_that_needs_a_missing_package_is_left_out():
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
     told = {**process_settings.settings_taken(), "logging": {"disabled": 0, "loggers": lonely}}
     with pytest.warns(UserWarning, match="log filter 0 is not as .* No module named 'only_there'"):
-        process_settings.complete_settings(told)
+        process_settings.apply_remaining_settings(told)
     assert logging.getLogger("lonely").filters == []
 
 
@@ -216,8 +218,8 @@ def test_a_setters_value_is_read_only_by_a_getter_without_side_effects(monkeypat
             monkeypatch.setattr(wave, name, value, raising=False)
     code = compile("wave.set_level(3)\nwave.set_password('secret')", "<script>", "exec")
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
-    monkeypatch.setattr(bytecode, "code_of", lambda main: [code])
-    monkeypatch.setattr(bytecode, "functions_beside", lambda main: [])
+    monkeypatch.setattr(monkeypatches, "script_code", lambda main: [code])
+    monkeypatch.setattr(monkeypatches, "imported_functions", lambda main: [])
     [(place, value)] = changed_by_script()
     assert (place, value.__reduce__()[1][-1]) == (("wave", "set_level"), 3)
     assert not asked

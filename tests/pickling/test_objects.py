@@ -19,8 +19,9 @@ import numpy
 import pytest
 from hypothesis.utils import conventions
 
-from map_reduce.pickling import DataPickler, Pickler, ValuePickler, dump_bytes, objects, rebuild
-from map_reduce.pickling.pickler import OF_CLOUDPICKLE
+from map_reduce.pickling import objects, process_state
+from map_reduce.pickling.pickler import DataPickler, Pickler, ValuePickler, dump_bytes
+from map_reduce.pickling.special_types import CLOUDPICKLE_TYPE_MODULES
 
 
 class Proxy:
@@ -214,7 +215,7 @@ def test_a_class_can_have_annotations_that_only_type_checkers_understand():
             return super().__new__(cls, text)
     """
     exec(source, made)
-    assert not objects._takes_more(made["Word"], str)
+    assert not objects._new_needs_arguments(made["Word"], str)
 
 
 @pytest.mark.parametrize("kind", [Pickler, DataPickler, ValuePickler])
@@ -253,14 +254,14 @@ def test_an_installed_object_whose_parts_cannot_be_loaded_stays_the_same(monkeyp
     context.digits, shared[0] = 15, 15
     assert pickle.loads(pickled) is context
     assert (context.digits, shared) == (15, [15])  # results change nothing in the script
-    monkeypatch.setattr(rebuild.HERE, "is_worker", True)
+    monkeypatch.setattr(process_state.HERE, "is_worker", True)
     assert pickle.loads(pickled) is context
     assert (context.digits, context.shared, context.pi) == (40, [40], pi)
     assert context.shared is shared
 
 
 def test_a_missing_file_beside_the_script_is_explained_on_a_cluster():
-    here = rebuild.Here()
+    here = process_state.Here()
     missing = FileNotFoundError(2, "No such file or directory", "data/a.csv")
     assert "data/a.csv is looked for in the folder of this node" in here.explain(missing)
     assert here.explain(FileNotFoundError(2, "No such file or directory", "/data/a.csv")) == ""
@@ -285,4 +286,4 @@ def test_a_copy_of_an_open_file_can_only_be_read(tmp_path, mode):
 
 def test_cloudpickle_has_its_own_functions_only_for_types_of_the_modules_that_we_expect():
     kinds = [kind for kind in cloudpickle.Pickler._dispatch_table if isinstance(kind, type)]
-    assert {kind.__module__ for kind in kinds} <= OF_CLOUDPICKLE
+    assert {kind.__module__ for kind in kinds} <= CLOUDPICKLE_TYPE_MODULES

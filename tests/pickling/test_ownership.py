@@ -13,21 +13,21 @@ import cloudpickle
 import pytest
 
 from map_reduce import pickling
-from map_reduce.pickling import objects
+from map_reduce.pickling import ownership
 
 
 @pytest.mark.parametrize(
     "module", [re, itertools, sys, pytest, cloudpickle, pickling, types, sqlite3, None, "x"]
 )
 def test_modules_that_every_node_has_are_not_the_users_own(module):
-    assert not objects.is_own(module)
+    assert not ownership.is_own(module)
 
 
 def test_modules_of_the_script_are_the_users_own(monkeypatch):
     monkeypatch.setitem(sys.modules, "__mp_main__", sys.modules["__main__"])
-    assert objects.is_own(sys.modules[__name__])
-    assert objects.is_own(sys.modules["__main__"])
-    assert objects.is_own(types.ModuleType("made"))
+    assert ownership.is_own(sys.modules[__name__])
+    assert ownership.is_own(sys.modules["__main__"])
+    assert ownership.is_own(types.ModuleType("made"))
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_modules_of_the_script_are_the_users_own(monkeypatch):
         ("helpers", "/home/ada/app.zip/helpers.py", True),
         ("helpers", "/home/ada/site-packages/project/helpers.py", True),
         ("project.helpers", "/home/ada/site-packages/project/helpers.py", True),
-        ("fast", "/home/ada/fast" + objects.COMPILED[0], False),
+        ("fast", "/home/ada/fast" + ownership.EXTENSION_SUFFIXES[0], False),
         ("re", re.__file__, False),
         ("os", "<frozen os>", False),
         ("numpy", sysconfig.get_path("purelib") + "/numpy/__init__.py", False),
@@ -48,7 +48,7 @@ def test_modules_of_the_script_are_the_users_own(monkeypatch):
 def test_by_its_file(name, file, own):
     module = types.ModuleType(name)
     module.__file__ = file
-    assert objects.is_own(module) is own
+    assert ownership.is_own(module) is own
 
 
 def install(folder: Path, name: str) -> types.ModuleType:
@@ -66,22 +66,22 @@ def install(folder: Path, name: str) -> types.ModuleType:
 
 def test_modules_that_pip_installed_elsewhere_are_not_the_users_own(tmp_path, monkeypatch):
     project = tmp_path / "project"
-    monkeypatch.setattr(objects, "_project_folder", lambda: f"{project}/")
+    monkeypatch.setattr(ownership, "_project_folder", lambda: f"{project}/")
     for folder in ("libraries", "site-packages"):
-        assert not objects.is_own(install(tmp_path / folder, "installed"))
-    assert objects.is_own(install(project / "vendor", "brought"))
+        assert not ownership.is_own(install(tmp_path / folder, "installed"))
+    assert ownership.is_own(install(project / "vendor", "brought"))
     compiled = install(project / "compiled", "compiled")
-    (project / "compiled" / "compiled" / f"fast{objects.COMPILED[0]}").write_text("")
-    assert not objects.is_own(compiled)
+    (project / "compiled" / "compiled" / f"fast{ownership.EXTENSION_SUFFIXES[0]}").write_text("")
+    assert not ownership.is_own(compiled)
     beside = types.ModuleType("beside")
     beside.__file__ = str(tmp_path / "libraries" / "beside.py")
-    assert objects.is_own(beside)
+    assert ownership.is_own(beside)
 
 
 def test_modules_made_at_run_time_belong_to_their_package():
-    assert not objects.is_own(types.ModuleType("pytest.moves"))
+    assert not ownership.is_own(types.ModuleType("pytest.moves"))
     made = types.ModuleType(f"{__name__}.moves")
-    assert objects.is_own(made)
+    assert ownership.is_own(made)
 
 
 def test_a_tool_of_python_is_not_the_script(tmp_path, monkeypatch):
@@ -90,4 +90,4 @@ def test_a_tool_of_python_is_not_the_script(tmp_path, monkeypatch):
     tool.__spec__ = importlib.util.find_spec("unittest.__main__")
     tool.__file__ = tool.__spec__.origin
     monkeypatch.setitem(sys.modules, "__main__", tool)
-    assert objects._project_folder.__wrapped__() == f"{tmp_path}/"
+    assert ownership._project_folder.__wrapped__() == f"{tmp_path}/"

@@ -25,11 +25,12 @@ from cloudpickle.cloudpickle import list_registry_pickle_by_value
 from map_reduce import pickling
 from map_reduce.errors import FunctionError, InputTypeError
 from map_reduce.job import Job
-from map_reduce.pickling import ValuePickler, arrival, dump_bytes
+from map_reduce.pickling import arrival
+from map_reduce.pickling.pickler import ValuePickler, dump_bytes
 from map_reduce.shipping import functions as shipping
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.installed_imports import MANY_MODULES, digest_of_imports, slow_imports
 from map_reduce.shipping.items import pickle_items, unpickle
-from map_reduce.shipping.modules import MANY_MODULES, digest_of_imports, slow_imports
 
 connection = sqlite3.connect(":memory:")
 connection.close()

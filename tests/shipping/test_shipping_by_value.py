@@ -188,7 +188,8 @@ made = types.ModuleType("made")
 exec("def quadruple(x): return 4 * x", made.__dict__)
 sys.modules["made"] = made
 
-from map_reduce.shipping.functions import pickle_functions; from map_reduce.shipping.items import pickle_items, unpickle
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.job import Job
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from worker_orders import (
 )
 
 from map_reduce.messages import Functions
-from map_reduce.pickling import arrival, objects, process_settings, rebuild
+from map_reduce.pickling import arrival, ownership, process_settings, process_state
 from map_reduce.shipping.bundle import _begun_by
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool import spawner
@@ -154,10 +154,10 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
 
 
 def test_a_job_whose_modules_hide_others_teaches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rebuild.HERE, "files", {"mine": "/home/a/mine.py"})
+    monkeypatch.setattr(process_state.HERE, "files", {"mine": "/home/a/mine.py"})
     known = [*sys.modules].index("numpy")
     assert "numpy" in arrival.imported(known)[0]
-    monkeypatch.setattr(rebuild.HERE, "files", {"json": "/home/a/json.py"})
+    monkeypatch.setattr(process_state.HERE, "files", {"json": "/home/a/json.py"})
     assert arrival.imported(known)[0] == ()
 
 
@@ -169,7 +169,7 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
         "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(objects, "is_own", lambda module: False)
+    monkeypatch.setattr(ownership, "is_own", lambda module: False)
     lively = importlib.import_module("lively")
 
     def name(index: int, item: Any) -> Any:

@@ -1,5 +1,9 @@
 """Turns the data that a user passes into splits."""
 
 from map_reduce.client.inputs.kinds import Dataset
+from map_reduce.pickling.legacy import serve_former_names
 
 __all__ = ["Dataset"]
+
+
+serve_former_names(__name__)

@@ -20,10 +20,7 @@ from map_reduce.messages import (
     PartItems,
     names,
 )
-from map_reduce.pickling.results import (
-    Lists,
-    lists_in,
-)
+from map_reduce.pickling.results import Lists, lists_in
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle_next
 

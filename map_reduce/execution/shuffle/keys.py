@@ -44,7 +44,7 @@ from typing import Any, NamedTuple
 from map_reduce.errors import BadKeyError, MapReduceError
 from map_reduce.execution.failures import Stopped, frames_of, shown
 from map_reduce.pickling.markers import token_of
-from map_reduce.pickling.objects import is_own
+from map_reduce.pickling.ownership import is_own
 from map_reduce.util.native import compiled, kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool))

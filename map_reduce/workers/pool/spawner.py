@@ -195,7 +195,7 @@ class Template:
 
 def _installed_at() -> tuple[int, ...]:
     """When a package was last installed, updated or removed, in each folder that has some."""
-    from map_reduce.pickling.objects import install_folders  # late: few jobs need packages
+    from map_reduce.pickling.ownership import install_folders  # late: few jobs need packages
 
     folders = sorted(filter(os.path.isdir, install_folders()))
     return tuple(os.stat(folder).st_mtime_ns for folder in folders)
@@ -401,7 +401,7 @@ class _Ahead:
 
 def _is_installed(name: str) -> bool:
     """Whether the script has imported this module from an installed package."""
-    from map_reduce.pickling.objects import is_own  # late: few jobs import that much
+    from map_reduce.pickling.ownership import is_own  # late: few jobs import that much
 
     return name in sys.modules and not is_own(sys.modules.get(name.partition(".")[0]))
 

@@ -1,0 +1,241 @@
+"""Reads the configuration file ``mrjob.conf``.
+
+``mrjob.conf`` has the user's settings for all programs, grouped by where these run::
+
+    include: base.conf
+    runners:
+      hadoop:
+        cmdenv: {TZ: Europe/Paris}
+        upload_files: [$DATA/stop_words.txt]
+
+It is searched for in mrjob's usual places, and has the same format. Included files come first,
+lists are joined, and a value tagged ``!clear`` replaces all earlier ones.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from map_reduce.errors import ConfigError
+from map_reduce.mrjob.options import CLUSTERS, EMBEDDED
+from map_reduce.mrjob.util import expand_path
+
+CONF_VARIABLE = "MRJOB_CONF"
+
+
+DEFAULT_PATHS = ("~/.mrjob.conf", "/etc/mrjob.conf")
+
+
+ADDRESS_RUNNER = "hadoop"
+"""The runner whose options apply if ``-r`` is a cluster's address."""
+
+
+@dataclass(frozen=True)
+class RunnerConf:
+    """The options of one runner.
+
+    Attributes:
+        ignored: the options without effect here, with their files; "" if there are none.
+    """
+
+    cmdenv: dict[str, str] = field(default_factory=dict)
+    jobconf: dict[str, Any] = field(default_factory=dict)
+    upload_files: Sequence[str] = ()
+    upload_dirs: Sequence[str] = ()
+    upload_archives: Sequence[str] = ()
+    py_files: Sequence[str] = ()
+    setup: Sequence[str] = ()
+    sh_bin: str | None = None
+    label: str | None = None
+    num_cores: int | None = None
+    ignored: str = ""
+
+
+class Cleared(NamedTuple):
+    """A value that replaces all earlier ones."""
+
+    value: Any
+
+
+def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
+    """Read the options for programs that run at ``where``.
+
+    Args:
+        where: the value of ``-r``.
+        paths: files to read; later ones override earlier ones. None: the usual one.
+
+    Raises:
+        ConfigError: a file cannot be read, or an option has a wrong value.
+    """
+    section = where or EMBEDDED[0]
+    if section not in (*EMBEDDED, *CLUSTERS):
+        section = ADDRESS_RUNNER
+    if paths is None:
+        named = os.environ.get(CONF_VARIABLE)
+        places = map(expand_path, [*([named] if named else []), *DEFAULT_PATHS])
+        paths = [path for path in places if os.path.exists(path)][:1]
+    merged: dict[str, Any] = {}
+    foreign: dict[str, list[str]] = {}
+    seen: set[str] = set()
+    for path_argument in paths:
+        for path, options in _read_sections(expand_path(path_argument), section, seen):
+            for name, value in options.items():
+                if name not in _MERGERS:
+                    foreign.setdefault(path, []).append(str(name))
+                    continue
+                try:
+                    merged[name] = _MERGERS[name](merged.get(name), value)
+                except (TypeError, ValueError) as error:
+                    raise ConfigError(f"{path}: {name} of {section}: {error}") from None
+    ignored = (f"{path} has {', '.join(sorted(names))}" for path, names in foreign.items())
+    return RunnerConf(**merged, ignored="; ".join(ignored))
+
+
+def merge_variables(former: Mapping[str, str], later: Mapping[str, Any]) -> dict[str, str]:
+    """Merge environment variables. Paths are joined, the later ones first."""
+    joined = dict(former)
+    for name, value in later.items():
+        if isinstance(value, Cleared):
+            joined.pop(name, None)
+            value = value.value
+        if value is None:
+            continue
+        before = joined.get(name) if name.endswith("PATH") else None
+        joined[name] = f"{value}{os.pathsep}{before}" if before else str(value)
+    return joined
+
+
+def _merge_cmdenv(former: dict[str, str] | None, later: Any) -> dict[str, str]:
+    return merge_variables(former or {}, _as_mapping(later))
+
+
+def _merge_jobconf(former: dict[str, Any] | None, later: Any) -> dict[str, Any]:
+    values = {
+        name: value.value if isinstance(value, Cleared) else value
+        for name, value in _as_mapping(later).items()
+    }
+    return {k: v for k, v in {**(former or {}), **values}.items() if v is not None}
+
+
+def _merge_list(former: list[str] | None, later: Any) -> list[str]:
+    if isinstance(later, Cleared):
+        former, later = None, later.value
+    later = [] if later is None else later if isinstance(later, list) else [later]
+    return [*(former or []), *map(str, later)]
+
+
+def _merge_paths(former: list[str] | None, later: Any) -> list[str]:
+    paths = _merge_list(None, later)
+    before = [] if isinstance(later, Cleared) else former or []
+    return [*before, *(match for path in paths for match in _expand_pattern(expand_path(path)))]
+
+
+def _expand_pattern(path: str) -> list[str]:
+    return sorted(glob.glob(path)) or [path]
+
+
+def _merge_text(former: str | None, later: Any) -> str | None:
+    later = later.value if isinstance(later, Cleared) else later
+    return former if later is None else str(later)
+
+
+def _merge_number(former: int | None, later: Any) -> int | None:
+    text = _merge_text(None, later)
+    return former if text is None else int(text)
+
+
+def _as_mapping(value: Any) -> Mapping[str, Any]:
+    value = value.value if isinstance(value, Cleared) else value
+    if value is not None and not isinstance(value, Mapping):
+        raise TypeError(f"{value!r} is not a mapping of names to values")
+    return value or {}
+
+
+_MERGERS: Mapping[str, Callable[[Any, Any], Any]] = {
+    "cmdenv": _merge_cmdenv,
+    "jobconf": _merge_jobconf,
+    "upload_files": _merge_paths,
+    "upload_dirs": _merge_paths,
+    "upload_archives": _merge_paths,
+    "py_files": _merge_paths,
+    "setup": _merge_list,
+    "sh_bin": _merge_text,
+    "label": _merge_text,
+    "num_cores": _merge_number,
+}
+"""The options that have an effect here, each with the function that merges a later value."""
+
+
+def _read_sections(
+    path: str, section: str, seen: set[str]
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield a runner's options in a file, after those of the files that it includes."""
+    real_path = os.path.realpath(path)
+    if real_path in seen:
+        return
+    seen.add(real_path)
+    content = _check_mapping(path, _parse_file(path))
+    includes = content.get("include") or []
+    for included in [includes] if isinstance(includes, str) else includes:
+        beside = os.path.join(os.path.dirname(real_path), expand_path(included))
+        yield from _read_sections(beside, section, seen)
+    runners = _check_mapping(path, content.get("runners"))
+    yield path, _check_mapping(path, runners.get(section))
+
+
+def _check_mapping(path: str, value: Any) -> Mapping[str, Any]:
+    if value is not None and not isinstance(value, Mapping):
+        raise ConfigError(
+            f"{path} must have `runners:`, the runners below it, and the options below each "
+            f"runner; one of these levels is {value!r} instead"
+        )
+    return dict(_move_clear_tags((value or {}).items()))
+
+
+def _move_clear_tags(items: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+    """Handle the tag in front of names."""
+    for name, value in items:
+        if isinstance(name, Cleared):
+            yield name.value, value if isinstance(value, Cleared) else Cleared(value)
+        else:
+            yield name, value
+
+
+def _parse_file(path: str) -> Any:
+    try:
+        with open(path, encoding="utf-8") as file:
+            text = file.read()
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+    try:
+        return json.loads(text)
+    except ValueError:
+        pass  # it is YAML
+    try:
+        import yaml
+    except ImportError:
+        raise ConfigError(
+            f"{path} is in YAML; to read it, run pip install 'map-reduce[mrjob]', or ignore the "
+            "file with --no-conf"
+        ) from None
+
+    class ConfLoader(yaml.SafeLoader):  # type: ignore[misc, unused-ignore]
+        """A YAML loader that knows the tag ``!clear``."""
+
+    def cleared(loader: Any, node: Any) -> Cleared:
+        if isinstance(node, yaml.MappingNode):
+            return Cleared(loader.construct_mapping(node, deep=True))
+        if isinstance(node, yaml.SequenceNode):
+            return Cleared(loader.construct_sequence(node, deep=True))
+        return Cleared(yaml.safe_load(node.value))
+
+    ConfLoader.add_constructor("!clear", cleared)
+    try:
+        return yaml.load(text, ConfLoader)
+    except yaml.YAMLError as error:
+        raise ConfigError(f"{path} is neither YAML nor JSON: {error}") from None

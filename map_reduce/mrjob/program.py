@@ -1,0 +1,94 @@
+"""Creates instances of a program in a worker process.
+
+Stored pickles contain the attributes of :class:`Program`, so their names must not change.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from map_reduce.mrjob.compat import jobconf_to_env
+from map_reduce.mrjob.conf import merge_variables
+from map_reduce.mrjob.instance import TaskIdentity, task_scope
+from map_reduce.mrjob.setup_commands import SetupCommands, adopt_environment
+from map_reduce.mrjob.stages import Read, Write
+from map_reduce.mrjob.step import MRStep
+from map_reduce.mrjob.uploads import UploadedFiles
+
+WORKING_FOLDER = "beside-program"
+"""The folder of a worker process in which the program runs, with its uploaded files."""
+
+
+class SteppedJob(Protocol):
+    """The methods of ``MRJob`` that a task calls."""
+
+    def steps(self) -> list[MRStep]: ...
+
+    def pick_protocols(self, step_num: int, step_type: str) -> tuple[Read, Write]: ...
+
+
+class Program:
+    """Creates instances of the program in a worker process.
+
+    Args:
+        arguments: its command line.
+        files: the files that are sent along with it.
+        variables: its environment variables. Paths are put before existing ones.
+        setup: the commands that run first.
+    """
+
+    def __init__(
+        self,
+        job_class: Callable[..., SteppedJob],
+        arguments: Sequence[str],
+        files: UploadedFiles,
+        variables: Mapping[str, str],
+        setup: SetupCommands | None = None,
+    ) -> None:
+        self._job_class = job_class
+        self._arguments = arguments
+        self._files = files
+        self._variables = variables
+        self.setup = setup
+        self._placed: Mapping[str, str] = {}
+
+    def prepare(self, folder: Path) -> None:
+        """Write the files and set the variables, once for all tasks of a process. Modules among the
+        files can be imported, also from zip files."""
+        working_folder = folder / WORKING_FOLDER
+        self._placed = self._files.places(working_folder)
+        if working_folder.exists():
+            return
+        adopt_environment(merge_variables(os.environ, self._variables))
+        working_folder.mkdir()
+        if not (self._files or self.setup):
+            return
+        os.chdir(working_folder)
+        try:
+            self._files.put_into(working_folder)
+            packed = [
+                path for path in sorted(working_folder.iterdir()) if path.suffix in (".zip", ".egg")
+            ]
+            sys.path[:0] = map(str, [working_folder, *packed])
+            if self.setup:
+                self.setup.run(working_folder, shared=folder.parent)
+        except BaseException:  # whatever ended it, also sys.exit()
+            shutil.rmtree(working_folder, ignore_errors=True)  # the next attempt starts again
+            raise
+
+    def step(self, role: str, number: int) -> tuple[MRStep, Read, Write]:
+        """Create an instance for a task. Returns its step, and the functions that read and write
+        its lines."""
+        task = f"{role[0]}_{os.urandom(8).hex()}"
+        is_map = str(role != "reducer").lower()
+        os.environ.update(
+            jobconf_to_env({"mapreduce.task.id": task, "mapreduce.task.ismap": is_map})
+        )
+        with task_scope(TaskIdentity(role, number, self._placed)):
+            job = self._job_class(args=[*self._arguments])
+        return job.steps()[number], *job.pick_protocols(number, role)

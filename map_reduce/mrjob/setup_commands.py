@@ -1,0 +1,153 @@
+"""Runs the commands of ``--setup`` before the tasks of a worker process.
+
+In the commands of ``--setup 'export PYTHONPATH=$PYTHONPATH:lib.tar.gz#/'``, a path with a ``#`` is
+a file of the client. It is sent, and replaced by its new path::
+
+    path#name     a file           dir/#name     a folder           lib.tar.gz#name/     unpacked
+
+The commands run once in each worker process, as one shell script, in the program's working folder.
+The program gets the variables that they export. It can import modules on ``PYTHONPATH`` and in an
+activated virtual environment.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import shlex
+import site
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from map_reduce.errors import ConfigError
+from map_reduce.mrjob.util import expand_path
+
+SHELL = "/bin/sh -e"
+
+
+ERROR_CHARACTERS = 2_000
+"""How much of the commands' last output is added to the message if one fails."""
+
+
+_QUOTED = r"""'[^']*'|"(?:[^"\\]|\\.)*\""""
+
+
+_PATH = r"(?:[A-Za-z][\w.+-]*://(?:[^'\"\s\\#]|\\.)+|(?:[^'\":=\s\\#]|\\.)+)"
+
+
+_NAME = r"(?:[^'\":;><|=/#\s\\]|\\.)*"
+
+
+_WORD = re.compile(rf"({_QUOTED})|({_PATH})#({_NAME})(/?)", re.DOTALL)
+
+
+_DUMP_ENVIRONMENT = """
+import json, os, sys
+with open(sys.argv[1], "w") as file:
+    json.dump(dict(os.environ), file)
+"""
+
+_SHELL_VARIABLES = ("MRJOB_SETUP_FOLDER", "PWD", "OLDPWD", "SHLVL", "_")
+
+
+class SetupCommands:
+    """The setup commands of a job, and the files that they need.
+
+    Attributes:
+        files, folders, archives: each as ``path#name``.
+    """
+
+    def __init__(self, commands: Iterable[str], shell: str | None = None) -> None:
+        self.files: list[str] = []
+        self.folders: list[str] = []
+        self.archives: list[str] = []
+        self._shell = shlex.split(shell or SHELL)
+        self._names: set[str] = set()
+        self._lines = [_WORD.sub(self._replace_path, command) for command in commands]
+
+    def __bool__(self) -> bool:
+        return bool(self._lines)
+
+    def _replace_path(self, match: re.Match[str]) -> str:
+        quoted, path, name, unpacked = match.groups()
+        if quoted:
+            return str(quoted)
+        path = expand_path(re.sub(r"\\(.)", r"\1", path))
+        name = re.sub(r"\\(.)", r"\1", name) or self._new_name(path)
+        self._names.add(name)
+        kind = self.files
+        if path.endswith("/"):
+            kind, unpacked = self.folders, "/"
+        elif unpacked:
+            kind = self.archives
+        kind.append(f"{path}#{name}")
+        return f'"$MRJOB_SETUP_FOLDER"/{shlex.quote(name)}{unpacked}'
+
+    def _new_name(self, path: str) -> str:
+        """The file's own name, or another one if that is taken."""
+        own = name = os.path.basename(path.rstrip("/"))
+        number = 1
+        while name in self._names:
+            number += 1
+            name = f"{number}-{own}"
+        return name
+
+    def run(self, folder: Path, shared: Path) -> None:
+        """Run the commands in this folder, and adopt their environment variables.
+
+        Args:
+            shared: a folder that all processes of the node see. It serves as a lock: one process at
+                a time runs its commands, since they can write to the same place.
+
+        Raises:
+            ConfigError: a command has failed; the error contains its output.
+        """
+        dump_file = folder / ".environment-after-setup"
+        dump_command = shlex.join([sys.executable, "-ISc", _DUMP_ENVIRONMENT, str(dump_file)])
+        script = "\n".join([*self._lines, f"cd {shlex.quote(str(folder))}", dump_command])
+        lock = os.open(shared, os.O_RDONLY)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            done = subprocess.run(
+                [*self._shell, "-c", script],
+                cwd=folder,
+                env={**os.environ, "MRJOB_SETUP_FOLDER": str(folder)},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+            )
+        except OSError as error:
+            raise ConfigError(f"the commands of --setup could not be started: {error}") from error
+        finally:
+            os.close(lock)
+        output = done.stdout.decode("utf-8", "replace").strip()
+        if done.returncode or not dump_file.exists():
+            raise ConfigError(
+                f"a command of --setup ended with status {done.returncode}"
+                f"{': ' if output else ''}{output[-ERROR_CHARACTERS:]}\n"
+                f"  the commands: {'; '.join(self._lines)}"
+            )
+        if output:
+            print(output, file=sys.stderr)
+        after = json.loads(dump_file.read_text())
+        dump_file.unlink()
+        adopt_environment(
+            {name: value for name, value in after.items() if name not in _SHELL_VARIABLES}
+        )
+
+
+def adopt_environment(variables: Mapping[str, str]) -> None:
+    """Adopt variables as if this process had been started with them."""
+    environment = variables.get("VIRTUAL_ENV")
+    if environment and environment != os.environ.get("VIRTUAL_ENV"):
+        version = f"python{sys.version_info[0]}.{sys.version_info[1]}"
+        site.addsitedir(os.path.join(environment, "lib", version, "site-packages"))
+    paths = variables.get("PYTHONPATH", "").split(os.pathsep)
+    sys.path[:0] = [path for path in paths if path and path not in sys.path]
+    os.environ.update(variables)
+    time.tzset()

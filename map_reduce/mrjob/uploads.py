@@ -1,0 +1,176 @@
+"""Sends the files of a program to the working folders of its tasks.
+
+The files of a program are sent with the functions. A worker process writes them into its own folder
+and works there, so ``open("stop_words.txt")`` finds them. If the workers are on the client's
+machine, the folder has links to the original files.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from map_reduce.client.inputs.kinds import local_path
+from map_reduce.errors import ConfigError, InputMissingError
+from map_reduce.mrjob.setup_commands import SetupCommands
+from map_reduce.readers.storage.local import is_address
+
+ARCHIVE_FORMATS = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gztar", ".jar": "zip"}
+ARCHIVE_FORMATS |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}
+
+
+class UploadedFile(NamedTuple):
+    """A file, folder or archive, with its name in the tasks' working folder."""
+
+    name: str
+    path: str
+    data: bytes | None  # None: it is read in place
+    mode: int
+    unpacks: bool = False
+
+
+class UploadedFiles:
+    """All files of a job. Stored pickles contain its attributes, so their names must not change.
+
+    Args:
+        files, folders, archives: paths on this machine. ``path#name`` sets another name.
+        options: paths in the program's options.
+        setup: setup commands. Files that they name are copied, as they can change them.
+        in_place: whether the workers see this machine's files.
+
+    Raises:
+        InputMissingError: there is no such file.
+        ConfigError: two have the same name.
+    """
+
+    def __init__(
+        self,
+        files: Iterable[str] = (),
+        folders: Iterable[str] = (),
+        archives: Iterable[str] = (),
+        options: Iterable[str] = (),
+        setup: SetupCommands | None = None,
+        *,
+        in_place: bool = False,
+    ) -> None:
+        self._files: dict[str, UploadedFile] = {}
+        self.names: dict[str, str] = {}
+        """The names of files in options, by their paths."""
+        self._in_place = in_place
+        for spec in files:
+            self._add(*split_upload_name(spec))
+        for spec in options:
+            path, name = split_upload_name(spec)
+            self.names[spec] = self._add(path, name)
+        for spec in archives:
+            path, name = split_upload_name(spec)
+            self._add(path, name, unpacks=True)
+        for spec in folders:
+            self._add_folder(*split_upload_name(spec), links=in_place)
+        if setup is None:
+            return
+        for spec in setup.files:
+            self._add(*split_upload_name(spec), copies=True, mode=0o700)
+        for spec in setup.archives:
+            self._add(*split_upload_name(spec), unpacks=True)
+        for spec in setup.folders:
+            self._add_folder(*split_upload_name(spec), links=False)
+
+    def __bool__(self) -> bool:
+        return bool(self._files)
+
+    def _add_folder(self, path: str, name: str, *, links: bool) -> None:
+        if links:
+            self._add(path, name)
+            return
+        if not os.path.isdir(path):
+            raise InputMissingError(f"the folder {path!r}, which the program needs, does not exist")
+        for folder, _, inside in os.walk(path):
+            for file in inside:
+                full_path = os.path.join(folder, file)
+                self._add(
+                    full_path, os.path.join(name, os.path.relpath(full_path, path)), copies=True
+                )
+
+    def _add(
+        self,
+        path: str,
+        name: str,
+        *,
+        unpacks: bool = False,
+        copies: bool = False,
+        mode: int = 0o600,
+    ) -> str:
+        path = local_path(path)
+        stored = is_address(path)
+        full_path = path if stored else os.path.abspath(path)
+        former = self._files.get(name)
+        if former is not None:
+            if former.path != full_path:
+                raise ConfigError(
+                    f"both {former.path!r} and {full_path!r} have the name {name!r} in the "
+                    f"program's folder; rename one of them: {path}#other"
+                )
+            return name
+        if stored:
+            from map_reduce.readers.storage.remote import pieces_at
+
+            self._files[name] = UploadedFile(
+                name, full_path, b"".join(pieces_at(path)), mode, unpacks
+            )
+            return name
+        try:
+            mode |= os.stat(full_path).st_mode & 0o777
+            data = None if self._in_place and not copies else Path(full_path).read_bytes()
+        except OSError as error:
+            raise InputMissingError(
+                f"{path!r}, which the program needs, cannot be read: {error.strerror}"
+            ) from error
+        self._files[name] = UploadedFile(name, full_path, data, mode, unpacks)
+        return name
+
+    def places(self, folder: Path) -> Mapping[str, str]:
+        """The places of the files that options name, in this folder."""
+        return {path: str(folder / name) for path, name in self.names.items()}
+
+    def put_into(self, folder: Path) -> None:
+        for file in self._files.values():
+            target = folder / file.name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            if file.unpacks:
+                self._unpack(file, target)
+            elif file.data is None:
+                target.symlink_to(file.path)
+            else:
+                target.write_bytes(file.data)
+                target.chmod(file.mode)
+
+    def _unpack(self, file: UploadedFile, target: Path) -> None:
+        import tarfile
+
+        ending = next((end for end in ARCHIVE_FORMATS if file.path.endswith(end)), "")
+        if not ending:
+            raise ConfigError(
+                f"{file.path!r} is not an archive: its name ends in none of "
+                f"{', '.join(ARCHIVE_FORMATS)}"
+            )
+        packed = Path(file.path)
+        if file.data is not None:
+            packed = target.with_name(f"{target.name}.packed")
+            packed.write_bytes(file.data)
+        if ARCHIVE_FORMATS[ending] != "zip" and hasattr(tarfile, "data_filter"):
+            shutil.unpack_archive(packed, target, ARCHIVE_FORMATS[ending], filter="data")
+        else:
+            shutil.unpack_archive(packed, target, ARCHIVE_FORMATS[ending])
+        if file.data is not None:
+            packed.unlink()
+
+
+def split_upload_name(spec: str) -> tuple[str, str]:
+    """Split a path into the path itself and its name: the part after ``#``, or its own name."""
+    path, _, name = spec.partition("#")
+    path = os.path.expanduser(os.path.expandvars(path))
+    return path, name or os.path.basename(path.rstrip("/"))

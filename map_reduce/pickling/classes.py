@@ -1,0 +1,280 @@
+"""Pickles a class by value, and makes it again from that pickle.
+
+The script has run its class statements, with all that its own metaclasses and
+``__init_subclass__`` did then: they registered the class, checked it, or changed it. The pickle
+has the outcome. So this code does not run again when the class is made elsewhere: it would
+register the class twice, and miss the body and the arguments of the class statement. Code of
+installed packages does run, because these are imported anew in each process and have to learn
+of the class.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import enum
+import operator
+import sys
+import threading
+import types
+import typing
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
+from map_reduce.pickling.introspection import get_static_attribute
+from map_reduce.pickling.ownership import is_user_class
+from map_reduce.util.lazy import Late
+
+TYPE_CHECKING = False  # as in ``util/environment.py``
+
+if TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+else:
+    machinery = Late("cloudpickle.cloudpickle")
+
+
+PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))
+
+
+_TYPED_DICT_META = type(typing.TypedDict("_", {}))  # type: ignore[operator]
+"""All that this metaclass does is in the attributes."""
+
+
+_ENUM_INTERNALS = ("_member_names_", "_member_map_", "_member_type_", "_value2member_map_")
+
+
+_MEMBER_INTERNALS = ("_value_", "_name_", "_sort_order_", "__objclass__")
+
+_SUBCLASS_HOOK_LOCK = threading.RLock()
+
+
+class ClassOrigin(NamedTuple):
+    """How a class is made."""
+
+    metaclass: Any
+    installed: Any
+    """The nearest ancestor of the metaclass that is not the user's own code, such as ``type``."""
+    hook_base: type | None
+    """The base whose ``__init_subclass__`` is the user's own, and must not run."""
+
+
+class EnumMember:
+    """A member of an enumeration.
+
+    Args:
+        layout: the built-in type whose value the member is, such as ``str``, or ``object``.
+        arguments: the arguments for ``layout.__new__``, after the class.
+    """
+
+    def __init__(self, layout: Any, arguments: tuple[Any, ...], value: Any) -> None:
+        self.layout = layout
+        self.arguments = arguments
+        self.value = value
+
+
+def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
+    """Return the function that makes the class, its arguments, the class's attributes, and what
+    :func:`set_state` needs besides them."""
+    kind = type(value)
+    installed = next(
+        base for base in kind.__mro__ if not is_user_class(base) and base is not _TYPED_DICT_META
+    )
+    origin = ClassOrigin(kind, installed, _base_with_subclass_hook(value))
+    extra = {"installed": installed}
+    if issubclass(value, enum.Enum):
+        return _reduce_enum(value, origin, extra)
+    _, arguments, (attributes, _), *_ = machinery._dynamic_class_reduce(value)
+    if "_fields_" in attributes and type(value).__module__ in ("_ctypes", "ctypes._endian"):
+        attributes = order_structure_attributes(attributes)
+    if installed not in PLAIN_METACLASSES and kind is installed and origin.hook_base is None:
+        return make_by_package, arguments, attributes, {}
+    _, name, _, body, identifier, *_ = arguments
+    if "__orig_bases__" in vars(value):
+        body["__orig_bases__"] = attributes["__orig_bases__"]  # Generic looks at them
+    if installed in PLAIN_METACLASSES and "__slots__" in vars(value):
+        body["__slots__"] = _slots(value)
+        for slot in body["__slots__"]:
+            attributes.pop(slot, None)
+    class_arguments = tuple(origin), name, value.__bases__, body, identifier, None
+    return make_class, class_arguments, attributes, extra
+
+
+def is_sqlalchemy_model(value: Any) -> bool:
+    """Whether this is a model of SQLAlchemy, which has to learn of it from its class statement."""
+    registry = get_static_attribute(value, "registry") or get_static_attribute(
+        value, "_sa_registry"
+    )
+    return type(registry).__module__ == "sqlalchemy.orm.decl_api"
+
+
+def reduce_derived_class(value: Any) -> tuple[Any, tuple[Any, ...]] | None:
+    """Return how to make a class that its library makes of other types, such as ``Page[int]`` from
+    a generic model of pydantic; None for other classes."""
+    generic = vars(value).get("__pydantic_generic_metadata__")
+    if generic and generic["origin"] is not None:
+        return operator.getitem, (generic["origin"], generic["args"])
+    if issubclass(value, type) and not is_user_class(value):  # C code keeps it to itself
+        members = [*vars(sys.modules[value.__module__]).values()]
+        return next(((type, (member,)) for member in members if type(member) is value), None)
+    ctypes = sys.modules.get("ctypes")
+    return None if ctypes is None else reduce_ctypes_type(value, ctypes)
+
+
+def _base_with_subclass_hook(value: type) -> type | None:
+    for base in value.__mro__[1:]:
+        if "__init_subclass__" in vars(base):
+            return base if is_user_class(base) else None
+    return None
+
+
+def _slots(value: type) -> tuple[str, ...]:
+    """Return the slots that the class itself adds, by the names that its attributes have."""
+    return tuple(
+        name
+        for name, attribute in vars(value).items()
+        if name in ("__dict__", "__weakref__") or isinstance(attribute, types.MemberDescriptorType)
+    )
+
+
+def make_class(
+    origin: tuple[Any, ...],
+    name: str,
+    bases: tuple[type, ...],
+    body: Mapping[str, Any],
+    identifier: str,
+    _: None,
+) -> type:
+    """Return a class without its state; the same one for the same identifier."""
+    namespace = ClassOrigin(*origin).installed.__prepare__(name, bases)
+    namespace.update({sys.intern(key): value for key, value in body.items()})
+    cls = _create_class(ClassOrigin(*origin), name, bases, namespace)
+    return machinery._lookup_class_or_track(identifier, cls)  # type: ignore[no-any-return]
+
+
+def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
+    """Return a class without its state, of a metaclass from an installed package."""
+    try:
+        cls: type = machinery._make_skeleton_class(metaclass, name, *arguments)
+    except Exception as error:
+        raise TypeError(
+            f"{metaclass.__module__.partition('.')[0]} cannot make the class {name} of the script "
+            "again; define it in a module beside the script, which is imported on the nodes. "
+            f"{type(error).__name__}: {error}"
+        ) from error
+    return cls
+
+
+def _create_class(
+    origin: ClassOrigin, name: str, bases: tuple[type, ...], namespace: dict[str, Any]
+) -> Any:
+    with _suppress_subclass_hook(origin.hook_base):
+        cls = origin.installed.__new__(origin.metaclass, name, bases, namespace)
+        origin.installed.__init__(cls, name, bases, namespace)
+    return cls
+
+
+@contextlib.contextmanager
+def _suppress_subclass_hook(hook_base: type | None) -> Iterator[None]:
+    """Keep a class from learning of the subclasses that this thread makes."""
+    hook = None if hook_base is None else vars(hook_base).get("__init_subclass__")
+    if hook is None:  # also if the class has no state yet
+        yield
+        return
+    thread = threading.get_ident()
+
+    def __init_subclass__(cls: type, /, **keywords: Any) -> None:
+        if threading.get_ident() != thread:
+            hook.__get__(None, cls)(**keywords)
+
+    with _SUBCLASS_HOOK_LOCK:
+        type.__setattr__(hook_base, "__init_subclass__", classmethod(__init_subclass__))
+        try:
+            yield
+        finally:
+            type.__setattr__(hook_base, "__init_subclass__", hook)
+
+
+def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> None:
+    """Set the class's attributes, and those of an enumeration's members."""
+    attributes, extra = definition
+    installed = extra.get("installed")
+    if installed is None:  # pickled by version 0.1.0
+        machinery._class_setstate(cls, definition)
+        return
+    for name, attribute in attributes.items():
+        if name != "_abc_impl":
+            installed.__setattr__(cls, name, attribute)
+    if "__firstlineno__" in attributes:  # other attributes remove it
+        installed.__setattr__(cls, "__firstlineno__", attributes["__firstlineno__"])
+    for subclass in attributes.get("_abc_impl", ()):
+        abc.ABCMeta.register(cls, subclass)
+    for name, state in extra.get("members", {}).items():
+        vars(cls._member_map_[name]).update(state)
+
+
+def _reduce_enum(
+    value: Any, origin: ClassOrigin, extra: dict[str, Any]
+) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
+    attributes, _ = machinery._class_getstate(value)
+    for name in (*_ENUM_INTERNALS, *value.__members__):
+        attributes.pop(name, None)
+    layout = _layout(value._member_type_)
+    members = {
+        name: (layout, _member_arguments(member, layout), member._value_)
+        for name, member in value.__members__.items()
+    }
+    extra["members"] = {
+        member._name_: {k: v for k, v in vars(member).items() if k not in _MEMBER_INTERNALS}
+        for member in value.__members__.values()
+    }
+    identifier = machinery._get_or_create_tracker_id(value)
+    arguments = tuple(origin), value.__name__, value.__bases__, members, identifier, None
+    return make_enum, arguments, attributes, extra
+
+
+def _layout(kind: type) -> Any:
+    """Return the nearest type with a ``__new__`` that is not the user's own."""
+    return next(
+        base for base in kind.__mro__ if "__new__" in vars(base) and not is_user_class(base)
+    )
+
+
+def _member_arguments(member: Any, layout: Any) -> tuple[Any, ...]:
+    """Return the arguments with which ``layout.__new__`` makes an object equal to the member."""
+    if layout is object:
+        return ()
+    if hasattr(layout, "__getnewargs__"):
+        return tuple(layout.__getnewargs__(member))
+    return tuple(layout.__reduce__(member)[1])
+
+
+def make_enum(
+    origin: tuple[Any, ...],
+    name: str,
+    bases: tuple[type, ...],
+    members: Mapping[str, tuple[Any, ...]],
+    identifier: str,
+    _: None,
+) -> type:
+    """Return an enumeration with its members, but without its other attributes."""
+
+    def __new__(cls: type, member: Any) -> Any:
+        if isinstance(member, tuple):  # in an enumeration of tuples
+            (member,) = member
+        created = member.layout.__new__(cls, *member.arguments)
+        created._value_ = member.value
+        return created
+
+    def __init__(self: Any, *_: Any) -> None:
+        """Keep the user's own ``__init__`` from running again."""
+
+    namespace = ClassOrigin(*origin).installed.__prepare__(name, bases)
+    namespace["__new__"], namespace["__init__"] = __new__, __init__
+    for member_name, member in members.items():
+        namespace[member_name] = EnumMember(*member)
+    created = _create_class(ClassOrigin(*origin), name, bases, namespace)
+    for temporary in ("__init__", "__new_member__"):
+        if temporary in vars(created):
+            type.__delattr__(created, temporary)
+    return machinery._lookup_class_or_track(identifier, created)  # type: ignore[no-any-return]

@@ -1,0 +1,72 @@
+"""Pickles the objects of :mod:`ctypes`, which refer to the memory of one process."""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from map_reduce.pickling.introspection import get_static_attribute
+
+_USE_ERRNO = 8  # as in ctypes
+
+
+def reduce_ctypes_type(value: Any, ctypes: Any) -> tuple[Any, tuple[Any, ...]] | None:
+    if value.__bases__ == (ctypes.Array,) and value.__name__.endswith(f"_Array_{value._length_}"):
+        return operator.mul, (value._type_, value._length_)
+    if value.__bases__ == (ctypes._Pointer,) and value.__name__.startswith("LP_"):
+        return ctypes.POINTER, (value._type_,)
+    if value.__qualname__ == "CFUNCTYPE.<locals>.CFunctionType":
+        return ctypes.CFUNCTYPE, (value._restype_, *value._argtypes_)
+    orders = "__ctype_le__", "__ctype_be__"
+    own, other = orders if sys.byteorder == "little" else reversed(orders)
+    if get_static_attribute(value, other) is value:
+        return getattr, (getattr(value, own), other)
+    return None
+
+
+def reduce_library(value: Any) -> tuple[Any, ...]:
+    """Return how to load this library of ctypes again, with the signatures that the script has set
+    for its functions."""
+    flags = value._FuncPtr._flags_
+    functions = [function for function in vars(value).values() if type(function) is value._FuncPtr]
+    signatures = {function.__name__: _get_signature(function) for function in functions}
+    arguments = type(value), value._name, bool(flags & _USE_ERRNO)
+    return make_library, arguments, signatures, None, None, fill_library
+
+
+def reduce_foreign_function(value: Any) -> tuple[Any, ...]:
+    """Return how to find this function of a library again."""
+    (library,) = value._objects.values()
+    return getattr, (library, value.__name__), _get_signature(value), None, None, set_signature
+
+
+def _get_signature(function: Any) -> tuple[Any, ...]:
+    return function.argtypes, function.restype, getattr(function, "errcheck", None)
+
+
+def make_library(kind: Any, name: str | None, use_errno: bool) -> Any:
+    """Load a library of ctypes."""
+    return kind(name, use_errno=use_errno)
+
+
+def fill_library(library: Any, signatures: Mapping[str, tuple[Any, ...]]) -> None:
+    """Set the types of the library's functions, by name."""
+    for name, signature in signatures.items():
+        set_signature(getattr(library, name), signature)
+
+
+def set_signature(function: Any, signature: tuple[Any, ...]) -> None:
+    """Set what the function takes and returns."""
+    function.argtypes, function.restype, check = signature
+    if check is not None:
+        function.errcheck = check
+
+
+def order_structure_attributes(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a structure of ctypes without the descriptors that its fields make.
+    The fields are last, because the others say how to lay them out."""
+    kept = {k: value for k, value in attributes.items() if type(value).__name__ != "CField"}
+    fields = kept.pop("_fields_")
+    return {**kept, "_fields_": fields}

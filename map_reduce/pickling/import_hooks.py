@@ -1,0 +1,85 @@
+"""Runs a function as soon as a module has been imported.
+
+A job may not need a package that its script uses, and importing one can take a second. So the
+script's changes to a package that is not imported yet are applied when that happens.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from typing import Any
+
+ImportHook = Callable[[types.ModuleType], object]
+
+
+def when_imported(hooks: Mapping[str, ImportHook]) -> None:
+    """Call each action with the module of its name, as soon as this module is imported."""
+    pending = {name: hook for name, hook in hooks.items() if name not in sys.modules}
+    if pending:
+        sys.meta_path.insert(0, _PostImportFinder(pending))
+    for name, hook in hooks.items():
+        if name not in pending:
+            hook(sys.modules[name])  # it can import others
+
+
+class _PostImportFinder:
+    """Lets the other finders find a module, and acts after the import.
+
+    If a package imports the module, that is when the package is complete, because what replaces the
+    module's attributes can use the whole package.
+    """
+
+    def __init__(self, pending: dict[str, ImportHook]) -> None:
+        self._pending = pending
+        roots = {name: name.partition(".")[0] for name in pending}
+        self._awaited = {name if root in sys.modules else root for name, root in roots.items()}
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None = None, target: Any = None
+    ) -> ModuleSpec | None:
+        if fullname not in self._awaited:
+            return None
+        others = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        finders = (finder for finder in others if hasattr(finder, "find_spec"))
+        specs = (finder.find_spec(fullname, path, target) for finder in finders)
+        spec = next((spec for spec in specs if spec is not None), None)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _PostImportLoader(spec.loader, self)  # type: ignore[assignment]
+        elif spec is not None:  # a namespace package, which runs no code
+            self.complete(fullname)
+        return spec
+
+    def complete(self, imported: str) -> None:
+        """Act on this module and on those that it has imported."""
+        self._awaited.discard(imported)
+        for name in [*self._pending]:
+            if f"{name}.".startswith(f"{imported}."):
+                if name in sys.modules:
+                    self._pending.pop(name)(sys.modules[name])
+                else:
+                    self._awaited.add(name)
+
+
+class _PostImportLoader:
+    """Leaves the work to the module's own loader."""
+
+    def __init__(self, loader: Any, finder: _PostImportFinder) -> None:
+        self._loader = loader
+        self._finder = finder
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)  # for code that only reads the package's files
+
+    def create_module(self, spec: ModuleSpec) -> types.ModuleType | None:
+        module: types.ModuleType | None = self._loader.create_module(spec)
+        return module
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        module.__loader__ = self._loader
+        if module.__spec__ is not None:
+            module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._finder.complete(module.__name__)

@@ -1,0 +1,124 @@
+"""Holds what this process knows about the job whose functions it has loaded."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.machinery
+import os
+import sys
+import types
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+
+class ImportFailure(NamedTuple):
+    """A statement in a user's module that failed here, but not in the script."""
+
+    file: str
+    line: int
+    text: str
+
+
+class Here:
+    """The state of an ordinary process, such as a client's, until it becomes a worker."""
+
+    def __init__(self) -> None:
+        self.is_worker = False
+        self.main = types.ModuleType("__main__")
+        """The module in which a worker has the objects that the script defines."""
+        self.filled: weakref.WeakSet[Any] = weakref.WeakSet()
+        """Functions and classes that were sent by value and are complete."""
+        self.kept_alive: list[Any] = []
+        """Objects that the script keeps alive, to which its functions have weak references."""
+        self.files: Mapping[str, str | None] = {}
+        """Files of the modules that came with the job, by module name."""
+        self.problems: list[ImportFailure] = []
+        self.replaced: dict[tuple[str, str], Any] = {}
+        """What installed modules had in place of the script's own functions and classes."""
+        self.executed_classes: dict[str, Any] = {}
+        """Classes that were made by running their statement, by identifier."""
+        self.from_items: dict[int, Any] = {}
+        """Classes and functions that came with items and replace those of a module, by ``id``."""
+        self.restorer: Any = None
+        """Has the objects of the user's modules for the functions that are being unpickled."""
+        self.is_private = False
+        """Whether this process has the script's environment variables."""
+        self.variables: Mapping[str, str | None] = {}
+        """Otherwise those that came with the job."""
+
+    def be_a_worker(self) -> None:
+        """Note that this process only runs user code from now on."""
+        self.is_worker = True
+
+    def begin(
+        self, main: types.ModuleType, files: Mapping[str, str | None], *, is_private: bool
+    ) -> None:
+        """Replace the state of the previous job with that of a new one."""
+        self.is_private = is_private
+        self.main = main
+        self.files = files
+        self.filled = weakref.WeakSet()
+        self.kept_alive = []
+        self.problems = []
+
+    def same_module(self, name: str, file: str | None) -> types.ModuleType | None:
+        """Return the module of this name if it comes from this file; import it if it is found
+        here."""
+        module = sys.modules.get(name)
+        if module is None:
+            if file is None or self._find_file(name) != file:
+                return None
+            module = importlib.import_module(name)
+        return module if getattr(module, "__file__", None) == file else None
+
+    def explain(self, error: BaseException | None) -> str:
+        """Explain an error by what this process lacks, if that can be the reason; else return
+        ""."""
+        if isinstance(error, KeyError) and not self.is_private and _is_from_environ(error):
+            return (
+                f"the workers of this node have no environment variable {error.args[0]}. They get "
+                "the node's environment, without variables whose names look secret: set the "
+                "variable for the node, and add its name to MR_WORKER_VARIABLES if it looks "
+                "secret; or read it in the script, and use its value in the function"
+            )
+        if isinstance(error, FileNotFoundError) and not self.is_private:
+            name = error.filename
+            if isinstance(name, str) and not os.path.isabs(name):
+                return (
+                    f"{name} is looked for in the folder of this node, not in that of the script. "
+                    "Read it in the script, and use its contents in the function; or give the full "
+                    "path of a file that all nodes have"
+                )
+        if self.problems and isinstance(error, NameError | AttributeError | ImportError):
+            failures = "; ".join(f"{p.text} ({p.file}, line {p.line})" for p in self.problems[:3])
+            return (
+                "some modules of the script could not be imported completely on this node: "
+                f"{failures}"
+            )
+        return ""
+
+    def _find_file(self, name: str) -> str | None:
+        """Return the file from which a module would be imported, without running it."""
+        if name in self.files:
+            return self.files[name]
+        path: Sequence[str] | None = None
+        so_far, spec = "", None
+        for part in name.split("."):
+            so_far = f"{so_far}.{part}" if so_far else part
+            spec = importlib.machinery.PathFinder.find_spec(so_far, path)
+            if spec is None:
+                return None
+            path = spec.submodule_search_locations
+        return None if spec is None else spec.origin
+
+
+def _is_from_environ(error: KeyError) -> bool:
+    """Whether ``os.environ`` has raised the error."""
+    traceback = error.__traceback__
+    while traceback is not None and traceback.tb_next is not None:
+        traceback = traceback.tb_next
+    return traceback is not None and traceback.tb_frame.f_globals is vars(os)
+
+
+HERE = Here()

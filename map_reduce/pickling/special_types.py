@@ -1,0 +1,300 @@
+"""Reduces objects of particular types that pickle or cloudpickle would get wrong.
+
+A *reducer* here is a function that returns what ``__reduce__`` would return for an object. It has
+nothing to do with the reduce function of a job.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import io
+import operator
+import sys
+import types
+import typing
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from map_reduce.pickling import ctypes_objects, markers, objects, rebuild
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.introspection import locate
+from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
+from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.util.lazy import Late
+
+if typing.TYPE_CHECKING:
+    from cloudpickle import cloudpickle as machinery
+else:
+    machinery = Late("cloudpickle.cloudpickle")
+
+PLAIN_TYPES = frozenset((int, float, str, bytes, bool, tuple, type(None)))
+
+
+CLOUDPICKLE_TYPE_MODULES = frozenset(
+    ("builtins", "_io", "_weakrefset", "abc", "dataclasses", "logging", "typing")
+)
+"""The modules of the types for which cloudpickle has its own functions."""
+
+_TYPE_PARAMETER_OPTIONS = ("bound", "covariant", "contravariant", "infer_variance")
+
+_STRUCT_OPTIONS = (
+    *("tag_field", "tag", "omit_defaults", "forbid_unknown_fields", "frozen", "eq", "order"),
+    *("repr_omit_defaults", "array_like", "gc", "weakref", "dict", "cache_hash"),
+)
+
+META_OPTIONS = (
+    *("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz", "title"),
+    *("description", "examples", "extra_json_schema", "extra"),
+)
+
+ENCODER_OPTIONS = ("enc_hook", "decimal_format", "uuid_format", "order")
+
+_WRAPT_TYPES = frozenset(
+    (
+        ("_wrappers", "FunctionWrapper"),
+        ("wrapt.wrappers", "FunctionWrapper"),
+        ("wrapt._wrappers", "FunctionWrapper"),
+        ("wrapt.decorators", "_AdapterFunctionWrapper"),
+    )
+)
+"""Types of functions with a decorator of wrapt."""
+
+
+@functools.lru_cache(maxsize=1024)
+def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
+    """Return cloudpickle's function for objects of this type, if it has one."""
+    if issubclass(kind, types.FunctionType | types.BuiltinFunctionType | type):
+        return None
+    if kind.__module__ not in CLOUDPICKLE_TYPE_MODULES and "cloudpickle" not in sys.modules:
+        return None  # importing it takes longer than a small job, and nobody has added types to it
+    return machinery.Pickler._dispatch_table.get(kind)  # type: ignore[no-any-return]
+
+
+@functools.lru_cache(maxsize=1024)
+def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
+    """Return the function that reduces objects of this type; None if pickle does it well."""
+    if issubclass(kind, enum.Enum):
+        return _reduce_member
+    if (kind.__module__, kind.__name__) == ("random", "Random"):
+        return reduce_marker
+    if (kind.__module__, kind.__name__) == ("sqlalchemy.util.langhelpers", "symbol"):
+        return lambda value: (kind, (value.name,))  # by itself with a hash, which differs there
+    if kind.__module__ == "ctypes" and kind.__name__ in ("CDLL", "PyDLL", "_FuncPtr"):
+        is_library = kind.__name__ != "_FuncPtr"
+        return (
+            ctypes_objects.reduce_library if is_library else ctypes_objects.reduce_foreign_function
+        )
+    if (kind.__module__, kind.__name__) in _WRAPT_TYPES:
+        return _reduce_wrapper
+    if objects.loses_attributes(kind):
+        return _reduce_with_attributes
+    if kind.__module__ in MAIN_NAMES and isinstance(kind.__reduce__, types.FunctionType):
+        return _reduce_singleton
+    if needs_custom_reduce(kind):
+        return reduce_object
+    constants = objects.find_constants(kind)
+    return functools.partial(_reduce_constant, constants) if constants else None
+
+
+def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:
+    """Reduce an object that an installed module has as a constant to its name, because code
+    compares it by identity. Also one that consists of parts that pickle cannot load, such as
+    ``mpmath.mp``."""
+    module, name = places.get(id(value), ("", ""))
+    if getattr(sys.modules.get(module), name, None) is not value:
+        return NotImplemented
+    has_attributes = type(value).__dictoffset__ != 0
+    attributes = object.__getattribute__(value, "__dict__") if has_attributes else {}
+    plain = {name: part for name, part in attributes.items() if _is_plain(part)}
+    kinds: set[Any] = {type(part) for part in attributes.values()}
+    if (
+        len(plain) < len(attributes)
+        and not any(map(objects.is_unloadable, kinds))
+        and not _has_own_classes(value, attributes)
+    ):
+        return NotImplemented
+    return (
+        getattr,
+        (sys.modules[module], name),
+        plain or None,
+        None,
+        None,
+        rebuild.set_plain_attributes,
+    )
+
+
+def _has_own_classes(value: Any, attributes: Mapping[str, Any]) -> bool:
+    """Whether the object has classes that were made for it alone, and refer to it."""
+    classes = [part for part in attributes.values() if issubclass(type(part), type)]
+    return any(member is value for cls in classes for member in [*vars(cls).values()])
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in PLAIN_TYPES or (
+        type(value) is list and all(type(part) in PLAIN_TYPES for part in value)
+    )
+
+
+def reduce_marker(value: object) -> Any:
+    """Reduce ``object()``, which code also compares by identity, or a random generator, which
+    objects share, to its name if an installed module has it."""
+    module, name = _installed_markers(len(sys.modules)).get(id(value), ("", ""))
+    if getattr(sys.modules.get(module), name, None) is not value:
+        return markers.reduce_marker(value) if type(value) is object else NotImplemented
+    return getattr, (sys.modules[module], name)
+
+
+@functools.lru_cache(maxsize=1)
+def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
+    """Return where installed modules have such objects, by ``id``. Modules that define them are
+    last in ``sys.modules``."""
+    kinds = object, getattr(sys.modules.get("random"), "Random", object)
+    return {
+        id(value): (module, name)
+        for module, loaded in [*sys.modules.items()]
+        if type(loaded) is types.ModuleType and not is_own(loaded)
+        for name, value in [*vars(loaded).items()]
+        if type(value) in kinds
+    }
+
+
+def reduce_typing_by_value(value: Any) -> Any:
+    kind = type(value).__name__
+    module = value.__module__
+    if kind == "NewType":
+        return rebuild.make_new_type, (value.__name__, module, value.__supertype__)
+    if kind == "TypeAliasType":
+        if value.__type_params__:
+            made = value.__name__, module, value.__value__, value.__type_params__
+            return rebuild.make_generic_alias, made
+        box: list[Any] = []
+        empty, state = (value.__name__, module, box), (box, value.__value__)
+        return rebuild.make_alias, empty, state, None, None, rebuild.fill_alias
+    names = [name for name in _TYPE_PARAMETER_OPTIONS if getattr(value, f"__{name}__", None)]
+    if "infer_variance" in names:
+        names = [name for name in names if "variant" not in name]
+    settings = {name: getattr(value, f"__{name}__") for name in names}
+    if getattr(value, "has_default", bool)():
+        settings["default"] = value.__default__
+    constraints = getattr(value, "__constraints__", ())
+    identifier = machinery._get_or_create_tracker_id(value)
+    return rebuild.make_type_parameter, (
+        kind,
+        value.__name__,
+        module,
+        constraints,
+        settings,
+        identifier,
+    )
+
+
+def struct_arguments(
+    value: Any, attributes: dict[str, Any], annotations: Mapping[str, Any]
+) -> tuple[Any, ...]:
+    """Return the arguments of :func:`rebuild.make_struct`, and remove the attributes that it
+    sets."""
+    names, encoded = value.__struct_fields__, value.__struct_encode_fields__
+    defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
+    fields = []
+    for name, encoded_name in zip(names, encoded, strict=True):
+        if name in annotations:  # otherwise the field is inherited
+            options: dict[str, Any] = {"name": encoded_name}
+            default: Any = defaults.get(name)
+            if type(default).__name__ == "Factory":
+                options["default_factory"] = default.factory
+            elif name in defaults and type(default).__name__ != "NoDefaultType":
+                options["default"] = default
+            fields.append((name, annotations[name], options))
+    config = value.__struct_config__
+    settings = {name: getattr(config, name) for name in _STRUCT_OPTIONS if hasattr(config, name)}
+    settings["kw_only"] = any(name not in value.__match_args__ for name, _, _ in fields)
+    after_init = attributes.get("__post_init__")
+    for name in ("__slots__", "__annotations__", "__match_args__", "__module__"):
+        attributes.pop(name, None)
+    return (
+        value.__name__,
+        value.__module__,
+        machinery._get_bases(value),
+        fields,
+        settings,
+        None if after_init is None else [after_init],
+        machinery._get_or_create_tracker_id(value),
+        None,
+    )
+
+
+def reducer_from_attributes(*names: str) -> Callable[[Any, Any], Any]:
+    """Return a function that pickles an object by its settings, which are its attributes."""
+
+    def reduce(_: Any, value: Any) -> Any:
+        settings = {name: getattr(value, name, None) for name in names}
+        settings = {name: setting for name, setting in settings.items() if setting is not None}
+        make: Any = type(value)
+        return functools.partial(make, **settings), ()
+
+    return reduce
+
+
+reduce_json_decoder = reducer_from_attributes(
+    *("object_hook", "parse_float", "parse_int", "parse_constant", "strict", "object_pairs_hook"),
+)
+
+
+def reduce_weak(_: Any, value: Any) -> Any:
+    """Reduce a weak dictionary. Entries arrive if something else refers to their objects."""
+    return type(value), (dict(value),)
+
+
+def _reduce_member(value: Any) -> Any:
+    """Reduce a member of an enumeration to its name, because a copy of its value, such as a
+    function, may not equal the value."""
+    kind = type(value)
+    if type(value._value_) in PLAIN_TYPES:
+        return NotImplemented
+    is_named = kind._member_map_.get(value._name_) is value
+    return (operator.getitem, (kind, value._name_)) if is_named else NotImplemented
+
+
+def _reduce_wrapper(value: Any) -> Any:
+    """Reduce a function with a decorator of wrapt."""
+    place = locate(value, value.__qualname__)
+    if place is not None and not is_own(place[0]):
+        return place[1]
+    kind = next(base for base in type(value).__mro__ if base.__name__ == "FunctionWrapper")
+    return kind, (value.__wrapped__, value._self_wrapper, value._self_enabled)
+
+
+def _reduce_with_attributes(value: Any) -> Any:
+    """Reduce an object whose base class does not pickle the attributes that a subclass adds."""
+    reduced = value.__reduce_ex__(PROTOCOL)
+    attributes = vars(value)
+    if not attributes or type(reduced) is str:
+        return reduced
+    make, arguments, *rest = reduced
+    state = rest[0] if rest else None
+    if type(state) is dict:
+        return reduced
+    return make, arguments, (state, attributes), None, None, rebuild.fill_with_attributes
+
+
+def _reduce_singleton(value: Any) -> Any:
+    """Reduce an object whose class in the script says how. If that is by its name, the node has to
+    make the object, because it does not run the script."""
+    reduced = value.__reduce_ex__(PROTOCOL)
+    if type(reduced) is not str:
+        return reduced
+    return rebuild.load_singleton, (reduced, type(value)), getattr(value, "__dict__", None)
+
+
+def reduce_file(_: Any, file: io.TextIOWrapper) -> Any:
+    """Send what a file holds; cloudpickle says why other streams cannot be sent."""
+    if file.closed or file.isatty() or not (file.readable() and file.seekable()):
+        return NotImplemented
+    if file in (sys.stdin, sys.stdout, sys.stderr) or not hasattr(file, "mode"):
+        return NotImplemented
+    position = file.tell()
+    file.seek(0)
+    text = file.read()
+    file.seek(position)
+    return rebuild.FileCopy, (text, position, file.name, file.mode)

@@ -1,0 +1,86 @@
+"""Gives a job's code to the processes that user code starts with ``multiprocessing``.
+
+This concerns the start methods "spawn" and "forkserver".
+
+``multiprocessing`` gives such a process the path of the script, and runs the script again to get
+its functions. A node may not have this file, or may have another version of it. So the process
+gets the contents of the job instead: the user's modules, and ``__main__`` as it is in the worker
+process.
+
+``multiprocessing`` pickles the name of the module from which ``__main__`` was made.
+:class:`_MainModuleName` is such a name, and pickles as a call of
+:func:`_set_up_subprocess`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.machinery
+import pickle
+import sys
+import types
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from map_reduce.pickling.module_loader import BundleFinder, ModuleSource
+from map_reduce.pickling.process_state import HERE
+from map_reduce.util.lazy import Late
+
+TYPE_CHECKING = False  # as in ``util/environment.py``
+
+if TYPE_CHECKING:
+    from map_reduce.pickling import pickler
+else:
+    pickler = Late("map_reduce.pickling.pickler")
+
+
+_MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
+
+
+def make_main_spec(sources: Sequence[ModuleSource]) -> importlib.machinery.ModuleSpec:
+    """Return the value of ``__main__.__spec__`` for a process with these modules of the user."""
+    return importlib.machinery.ModuleSpec(_MainModuleName(sources), None)
+
+
+class _MainModuleName(str):
+    _sources: Sequence[ModuleSource]
+
+    def __new__(cls, sources: Sequence[ModuleSource]) -> _MainModuleName:
+        name = super().__new__(cls, "the script of a job")
+        name._sources = sources
+        return name
+
+    def __reduce__(self) -> Any:
+        main = vars(HERE.main)
+        attributes = {name: main[name] for name in _MAIN_ATTRIBUTES if name in main}
+        defined = {name: value for name, value in [*main.items()] if not name.startswith("__")}
+        return _set_up_subprocess, (attributes, tuple(self._sources), _pickle_globals(defined))
+
+
+def _pickle_globals(defined: Mapping[str, Any]) -> Sequence[bytes]:
+    """Return one pickle, so that objects stay shared; or else one for each object that pickles."""
+    try:
+        return [pickler.dump_bytes(defined, pickler.Pickler)]
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
+        if len(defined) < 2:
+            return []
+        return [part for name in defined for part in _pickle_globals({name: defined[name]})]
+
+
+def _set_up_subprocess(
+    attributes: Mapping[str, Any], sources: Sequence[ModuleSource], defined: Sequence[bytes]
+) -> str:
+    """Give this process the modules and objects of the job."""
+    main = types.ModuleType("__main__")
+    vars(main).update(attributes)
+    main.__spec__ = make_main_spec(sources)
+    sys.modules["__main__"] = main
+    HERE.be_a_worker()
+    HERE.begin(main, {source.name: source.file for source in sources}, is_private=HERE.is_private)
+    if sources:
+        sys.meta_path.insert(0, BundleFinder(sources))
+    for pickled in defined:
+        vars(main).update(pickle.loads(pickled))
+    return main.__spec__.name

@@ -1,0 +1,121 @@
+"""Pickles objects that belong to one process, such as locks, so that workers get new ones."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import copyreg
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from map_reduce.pickling import rebuild
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.pickler import DeferredCall
+
+_GENERATORS = frozenset(
+    (
+        ("random", "Random"),
+        ("numpy.random._generator", "Generator"),
+        ("numpy.random.mtrand", "RandomState"),
+        ("torch._C", "Generator"),
+    )
+)
+
+
+def reseed_generator(value: Any) -> DeferredCall | None:
+    """Return what makes a random generator like this one with another seed, because all workers
+    would draw the same numbers; None for other objects.
+
+    This is for global variables. Generators in a list, one for each item, keep their seeds.
+    """
+    kind = type(value)
+    if (kind.__module__, kind.__name__) not in _GENERATORS:
+        return None
+    if hasattr(value, "bit_generator"):
+        return DeferredCall(rebuild.make_numpy_generator, (kind, type(value.bit_generator)))
+    return DeferredCall(rebuild.make_seeded_generator, (kind,))
+
+
+def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Any:
+    nothing = contextvars.Context()
+    values = {}
+    with contextlib.suppress(LookupError):
+        values["default"] = nothing.run(variable.get)
+    with contextlib.suppress(LookupError):
+        values["value"] = variable.get()
+    return rebuild.make_context_variable, (variable.name, values)
+
+
+def _reduce_weak_dict(container: Any) -> Any:
+    return type(container), (), [*container.items()], None, None, rebuild.fill_weak
+
+
+def _reduce_weak_proxy(proxy: Any) -> Any:
+    return weakref.proxy, (proxy.__init__.__self__,)
+
+
+def reduce_thread_local(local: Any) -> Any:
+    return copyreg.__newobj__, (type(local),), vars(local)  # type: ignore[attr-defined]
+
+
+def _reduce_thread_pool(pool: Any) -> Any:
+    if sys.version_info >= (3, 14):
+        context = pool._create_worker_context()
+        first = (context.initializer, context.initargs)
+    else:
+        first = (pool._initializer, pool._initargs)
+    return type(pool), (pool._max_workers, pool._thread_name_prefix, *first)
+
+
+def _reduce_process_pool(pool: Any) -> Any:
+    return type(pool), (pool._max_workers, None, pool._initializer, pool._initargs)
+
+
+def _reduce_connection_pool(pool: Any) -> Any:
+    """Return a pool of SQLAlchemy without its connections."""
+    return pool.recreate().__reduce_ex__(PROTOCOL)
+
+
+_REDUCERS: Mapping[type, Callable[[Any], Any]] = {
+    type(threading.Lock()): lambda lock: (threading.Lock, ()),
+    type(threading.RLock()): lambda lock: (threading.RLock, ()),
+    threading.local: reduce_thread_local,
+    contextvars.ContextVar: _reduce_context_variable,
+    weakref.ReferenceType: lambda reference: (rebuild.make_weak_reference, (reference(),)),
+    weakref.ProxyType: _reduce_weak_proxy,
+    weakref.CallableProxyType: _reduce_weak_proxy,
+    weakref.WeakSet: lambda container: (
+        weakref.WeakSet,
+        (),
+        [*container],
+        None,
+        None,
+        rebuild.fill_weak,
+    ),
+    weakref.WeakKeyDictionary: _reduce_weak_dict,
+    weakref.WeakValueDictionary: _reduce_weak_dict,
+}
+"""Objects that belong to one process. ``map`` gets a new one of the same kind, as after a fork; a
+lock is free there."""
+
+
+_POOLS = {
+    ("concurrent.futures.thread", "ThreadPoolExecutor"): _reduce_thread_pool,
+    ("concurrent.futures.process", "ProcessPoolExecutor"): _reduce_process_pool,
+    ("sqlalchemy.pool.impl", "QueuePool"): _reduce_connection_pool,
+    ("sqlalchemy.pool.impl", "NullPool"): _reduce_connection_pool,
+    ("sqlalchemy.pool.impl", "SingletonThreadPool"): _reduce_connection_pool,
+}
+"""The same for types whose modules may not be loaded; they are looked up by name."""
+
+
+def process_object_reducers() -> Mapping[type, Callable[[Any], Any]]:
+    loaded = {
+        getattr(sys.modules[module], name): make
+        for (module, name), make in _POOLS.items()
+        if module in sys.modules
+    }
+    return {**_REDUCERS, **loaded}

@@ -1,0 +1,204 @@
+"""Finds the code of the running script, which can also be a notebook or a console."""
+
+from __future__ import annotations
+
+import functools
+import linecache
+import marshal
+import re
+import sys
+import threading
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from map_reduce.pickling.module_loader import FUTURE_FLAGS
+from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.shipping.bytecode import (
+    OPTIMIZED,
+    SETS,
+    attribute_paths,
+    find_imports,
+    inner_code,
+    iter_scopes,
+    names_in,
+)
+from map_reduce.util.machine import frame_of
+
+CONSOLE_STATEMENTS_MAX = 500
+
+
+def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
+    """Yield the code of the script while it runs, or of a notebook's cells."""
+    texts = map(str, notebook_cells(main) or _console_history())
+    yield from (code for text in texts if (code := _compile_cell(text)) is not None)
+    frame = frame_of(threading.main_thread().ident or 0)
+    while frame is not None:
+        if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
+            yield frame.f_code
+        frame = frame.f_back
+
+
+class ScriptStatement(NamedTuple):
+    """A statement of the script that gives a global variable its value."""
+
+    code: bytes
+    """Marshalled."""
+    place: tuple[int, int]
+    """The numbers of the cell and the line."""
+    names: frozenset[str]
+    """Names that it uses when it runs."""
+    inner: frozenset[str]
+    """Names in its functions and texts."""
+
+
+def find_statement(name: str) -> ScriptStatement | None:
+    """Return the last statement at the top of the script, or of a notebook's cells, that defines
+    this name; None if its text is not known."""
+    statements = (_parse_statements(*text).get(name) for text in reversed(_source_texts()))
+    return next((item for item in statements if item is not None), None)
+
+
+def find_expression(name: str) -> str | None:
+    """Return the text of the last expression whose value the script gives to this name."""
+    import ast  # only for messages
+
+    for _, text, _, _ in reversed(_source_texts()):
+        try:
+            body = ast.parse(text).body
+        except SyntaxError:  # a notebook's %magic
+            continue
+        for node in reversed(body):
+            targets = node.targets if isinstance(node, ast.Assign) else []
+            if any(isinstance(target, ast.Name) and target.id == name for target in targets):
+                return ast.unparse(node.value)  # type: ignore[attr-defined]
+    return None
+
+
+def _source_texts() -> list[tuple[int, str, str, int]]:
+    """Return the texts of the script or of a notebook's cells, each with its number, its file and
+    the flags with which it was compiled."""
+    main = sys.modules["__main__"]
+    texts = [(number, str(cell), "<cell>", 0) for number, cell in enumerate(notebook_cells(main))]
+    for code in () if texts else script_code(main):
+        text = "".join(linecache.getlines(code.co_filename))
+        texts.append((0, text, code.co_filename, code.co_flags & FUTURE_FLAGS))
+    return texts
+
+
+@functools.lru_cache(maxsize=1024)
+def _parse_statements(
+    number: int, text: str, file: str, flags: int
+) -> Mapping[str, ScriptStatement]:
+    import ast  # seldom needed
+
+    try:
+        tree = ast.parse(text)
+    except SyntaxError:
+        return {}
+    statements = {}
+    for node in tree.body:
+        targets = getattr(node, "targets", None) or [getattr(node, "target", node)]
+        defined = [getattr(target, "id", getattr(target, "name", None)) for target in targets]
+        if not isinstance(node, ast.ClassDef | ast.Assign | ast.AnnAssign) or defined == [None]:
+            continue
+        compiled = compile(ast.Module([node], []), file, "exec", flags, True)
+        at_once: set[str] = set()
+        later: set[str] = set()
+        for part in inner_code(compiled):
+            runs_later = part.co_flags & OPTIMIZED and part.co_name[0] != "<"
+            (later if runs_later else at_once).update(part.co_names)
+        annotations = [
+            item.annotation for item in ast.walk(node) if isinstance(item, ast.AnnAssign)
+        ]
+        within = [part for annotation in annotations for part in ast.walk(annotation)]
+        at_once |= {
+            item.id for item in within if isinstance(item, ast.Name)
+        }  # they can be postponed
+        texts = [item.value for item in ast.walk(node) if isinstance(item, ast.Constant)]
+        later |= {word for text in texts for word in re.findall(r"\w+", str(text))}
+        packed = marshal.dumps(compiled)
+        statement = ScriptStatement(
+            packed, (number, node.lineno), frozenset(at_once), frozenset(later - at_once)
+        )
+        statements.update(dict.fromkeys(filter(None, defined), statement))
+    return statements
+
+
+def imported_functions(
+    main: types.ModuleType,
+) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
+    """Yield the functions of the user's modules that the script has imported, with their globals:
+    the script may have called one that sets up a package."""
+    modules = {
+        value.__name__ if issubclass(type(value), types.ModuleType) else value.__module__
+        for value in [*vars(main).values()]
+        if issubclass(type(value), types.ModuleType | types.FunctionType)
+    }
+    for code in script_code(main):
+        modules.update(item.name for part in inner_code(code) for item in find_imports(part))
+    for name in modules - MAIN_NAMES:
+        module = sys.modules.get(name or "")
+        if module is not None and is_own(module):
+            for value in [*vars(module).values()]:
+                if issubclass(type(value), types.FunctionType) and value.__module__ == name:
+                    yield vars(module), value.__code__
+
+
+def notebook_cells(main: types.ModuleType) -> list[Any]:
+    """Return the texts of a notebook's cells that have run."""
+    cells: Any = vars(main).get("In")
+    return cells if issubclass(type(cells), list) and hasattr(sys, "ps1") else []
+
+
+def _console_history() -> list[str]:
+    """Return the last statements that were typed into a console; before Python 3.13 the last lines.
+
+    The lines can be those of former sessions. That does no harm: they only tell which values may
+    have changed."""
+    if not hasattr(sys, "ps1"):
+        return []
+    kept = {**linecache.cache, **getattr(linecache, "_interactive_cache", {})}
+    if typed := ["".join(entry[2]) for name, entry in kept.items() if "<python-input" in str(name)]:
+        return typed[-CONSOLE_STATEMENTS_MAX:]
+    if (readline := sys.modules.get("readline")) is None:
+        return []
+    last: int = readline.get_current_history_length()
+    numbers = range(max(1, last - CONSOLE_STATEMENTS_MAX), last + 1)
+    return [(readline.get_history_item(number) or "").strip() for number in numbers]
+
+
+@functools.lru_cache(maxsize=1024)
+def _compile_cell(cell: str) -> types.CodeType | None:
+    try:
+        return compile(cell, "<cell>", "exec")
+    except SyntaxError:  # it awaits something
+        return None
+
+
+def assigned_by_script() -> set[str]:
+    """Return the attributes of modules to which the script's code assigns, such as "db.engine"."""
+    main = sys.modules["__main__"]
+    return {
+        ".".join((module.__name__, *path[1:]))
+        for globals_, code in iter_scopes((vars(main), code) for code in script_code(main))
+        for path, use in attribute_paths(code)
+        if use == SETS and type(module := globals_.get(path[0])) is types.ModuleType
+    }
+
+
+def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
+    """Return the loaded modules of the user that the script imports, has in a global variable or
+    names in a string, and those with these names; of packages also their loaded modules."""
+    main = sys.modules["__main__"]
+    named = {*names}
+    for code in script_code(main):
+        named |= names_in(code)
+    for value in [*vars(main).values()]:
+        if issubclass(type(value), types.ModuleType):
+            named.add(value.__name__)
+        elif issubclass(type(value), type | types.FunctionType):
+            named.add(value.__module__)
+    roots = {str(name).partition(".")[0] for name in named} - MAIN_NAMES
+    loaded = [*sys.modules.items()]
+    return [item for name, item in loaded if name.partition(".")[0] in roots and is_own(item)]

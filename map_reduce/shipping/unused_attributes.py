@@ -1,0 +1,171 @@
+"""Leaves out the unpicklable attributes that a job's functions do not use.
+
+This concerns the object whose methods are the functions, or define them.
+Many programs look like this::
+
+    class App:
+        def __init__(self):
+            self.server, self.database = ServerInterface(), connect()
+
+        def map(self, number, line): ...
+
+        def run(self):
+            self.server.startup(data, self.map, lambda word, counts: self.total(counts))
+
+Servers, connections and similar objects cannot be sent. If ``map`` does not use them, the object
+is sent without them. An attribute counts as used if the code of the function, or of a method that
+it names, contains its name. If a used attribute does not pickle, that is an error, as everywhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from map_reduce.pickling.changes import has_plain_state
+from map_reduce.pickling.introspection import unwrap
+from map_reduce.pickling.ownership import is_own
+from map_reduce.shipping.bytecode import inner_code
+
+_LIFECYCLE_METHODS = frozenset(
+    ("__init__", "__new__", "__post_init__", "__enter__", "__exit__", "__del__")
+)
+
+_NOT_CALLED = _LIFECYCLE_METHODS | {"__call__"}
+"""Of installed classes also this: calling a test of ``unittest`` runs it."""
+
+
+def member_functions(member: Any) -> Iterator[types.FunctionType]:
+    """Yield the functions that a member of a class consists of."""
+    if isinstance(member, property):
+        parts = [member.fget, member.fset, member.fdel]
+    else:
+        parts = [getattr(member, "__func__", None) or getattr(member, "func", None) or member]
+    yield from (unwrap(part) for part in parts if isinstance(part, types.FunctionType))
+
+
+def drop_unused_attributes(
+    functions: Sequence[Any], pickles: Callable[[Any], bool]
+) -> tuple[Any, ...] | None:
+    """Return the same functions, whose objects lack unused attributes that do not pickle; None if
+    there are no such attributes."""
+    methods = [item for item in functions if _is_bound_method(item)]
+    local = _local_functions(functions)
+    enclosed = [cell.cell_contents for item in local for cell in _filled_cells(item)]
+    owners = [method.__self__ for method in methods]
+    # A copy must not do at its end what the object does.
+    owners += [item for item in enclosed if has_plain_state(item) and not hasattr(item, "__del__")]
+    bare: dict[int, Any] = {}
+    for owner in {id(owner): owner for owner in owners}.values():
+        own_methods = [method.__func__ for method in methods if method.__self__ is owner]
+        used = _names_used(type(owner), [*own_methods, *local])
+        left = [
+            name
+            for name, value in [*vars(owner).items()]
+            if name not in used and not pickles(value)
+        ]
+        if left:
+            bare[id(owner)] = stripped = copy.copy(owner)
+            for name in left:
+                del vars(stripped)[name]
+    if not bare:
+        return None
+    bare |= _rebind_closures(local, bare)
+    return tuple(
+        types.MethodType(item.__func__, bare[id(item.__self__)])
+        if _is_bound_method(item) and id(item.__self__) in bare
+        else bare.get(id(item), item)
+        for item in functions
+    )
+
+
+def _local_functions(functions: Sequence[Any]) -> list[types.FunctionType]:
+    """Return those of the functions that use variables of a function around them, and the local
+    functions among these variables."""
+    functions_by_id: dict[int, types.FunctionType] = {}
+    todo = [*functions]
+    while todo:
+        function = todo.pop()
+        if (
+            isinstance(function, types.FunctionType)
+            and function.__closure__
+            and id(function) not in functions_by_id
+        ):
+            functions_by_id[id(function)] = function
+            todo += [cell.cell_contents for cell in _filled_cells(function)]
+    return [*functions_by_id.values()]
+
+
+def _filled_cells(function: types.FunctionType) -> Iterator[types.CellType]:
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # its variable has no value yet
+            _ = cell.cell_contents
+            yield cell
+
+
+def _rebind_closures(
+    functions: Sequence[types.FunctionType], others: Mapping[int, Any]
+) -> dict[int, types.FunctionType]:
+    """Return copies of local functions, by the ``id`` of each, around which are these objects."""
+    cells = {
+        id(cell): types.CellType() for function in functions for cell in function.__closure__ or ()
+    }
+    copies: dict[int, types.FunctionType] = {}
+    for function in functions:
+        enclosed = tuple(cells[id(cell)] for cell in function.__closure__ or ())
+        copies[id(function)] = new = types.FunctionType(
+            function.__code__,
+            function.__globals__,
+            function.__name__,
+            function.__defaults__,
+            enclosed,
+        )
+        new.__kwdefaults__ = function.__kwdefaults__
+        functools.update_wrapper(new, function)
+        vars(new).pop("__wrapped__")
+        vars(new).update(vars(function))
+    for function in functions:
+        for cell in _filled_cells(function):
+            contents = cell.cell_contents
+            cells[id(cell)].cell_contents = copies.get(
+                id(contents), others.get(id(contents), contents)
+            )
+    return copies
+
+
+def _is_bound_method(function: Any) -> bool:
+    return isinstance(function, types.MethodType) and has_plain_state(function.__self__)
+
+
+def _names_used(kind: type, functions: Sequence[types.FunctionType]) -> set[str]:
+    """Return the names in the code of these methods, and of the class's methods that they name.
+    Strings count, too, because ``getattr`` can use them."""
+    names: set[str] = set()
+    todo = [*functions, *_special_methods(kind)]
+    while todo:
+        new_names = set(_names_in(todo.pop())) - names
+        names |= new_names
+        for base in kind.__mro__:
+            for name in new_names & vars(base).keys():
+                todo += member_functions(vars(base)[name])
+    return names
+
+
+def _special_methods(kind: type) -> Iterator[types.FunctionType]:
+    """Yield the methods that Python calls by itself."""
+    for base in kind.__mro__:
+        others = _LIFECYCLE_METHODS if is_own(sys.modules.get(base.__module__)) else _NOT_CALLED
+        for name, member in vars(base).items():
+            if name.startswith("__") and name not in others:
+                yield from member_functions(member)
+
+
+def _names_in(function: types.FunctionType) -> Iterator[str]:
+    for code in inner_code(function.__code__):
+        yield from code.co_names
+        yield from (constant for constant in code.co_consts if type(constant) is str)
