@@ -8,7 +8,7 @@
  * - A value becomes an object each time that it is looked up. So values must be numbers or None: a list could be
  *   changed, and a text that map puts into many pairs has to be one object. Keys must be str or int.
  * - Other objects can be equal to such keys, as 1.0 is to 1. They are looked up in ``self.as_dict()``, which the
- *   subclass in pickling/results.py has.
+ *   subclass in pickling/broadcast.py has.
  */
 
 #ifndef MAP_REDUCE_LOOKUP_H

@@ -32,13 +32,13 @@ def parse_mr_job_stderr(
     statuses: list[str] = []
     other: list[str] = []
     for line in lines:
-        told = line.rstrip(b"\r\n")
-        if found := _COUNTER.match(told):
-            group, name = found[1].decode(), found[2].decode()
-            of_group = counted.setdefault(group, {})
-            of_group[name] = of_group.get(name, 0) + int(found[3])
-        elif told.startswith(_STATUS):
-            statuses.append(told.removeprefix(_STATUS).decode())
+        text = line.rstrip(b"\r\n")
+        if match := _COUNTER.match(text):
+            group, name = match[1].decode(), match[2].decode()
+            group_counters = counted.setdefault(group, {})
+            group_counters[name] = group_counters.get(name, 0) + int(match[3])
+        elif text.startswith(_STATUS):
+            statuses.append(text.removeprefix(_STATUS).decode())
         else:
             other.append(line.decode())
     return {"counters": counted, "statuses": statuses, "other": other}

@@ -40,24 +40,24 @@ class MRStep:
             raise TypeError(
                 f"MRStep has no argument {min(unknown)!r}; it has {', '.join(FUNCTIONS)}"
             )
-        given = {name: value for name, value in functions.items() if value is not None}
-        self.jobconf: dict[str, Any] = dict(given.pop("jobconf", {}))
-        self._given = given
-        if not given:
+        defined = {name: value for name, value in functions.items() if value is not None}
+        self.jobconf: dict[str, Any] = dict(defined.pop("jobconf", {}))
+        self._given = defined
+        if not defined:
             raise ValueError("the step has neither a mapper nor a reducer")
         for role in ROLES:
-            others = [name for name in given if name.startswith(role)]
+            others = [name for name in defined if name.startswith(role)]
             for alone in (f"{role}_cmd", f"{role}_raw"):
                 allowed = (
                     {alone} if alone.endswith("_cmd") else {alone, "mapper_init", "mapper_final"}
                 )
-                if alone in given and not allowed.issuperset(others):
+                if alone in defined and not allowed.issuperset(others):
                     other = next(name for name in others if name not in allowed)
                     raise ValueError(f"a step cannot have both {alone} and {other}")
 
     def __repr__(self) -> str:
-        given = {**self._given, **({"jobconf": self.jobconf} if self.jobconf else {})}
-        return f"MRStep({', '.join(f'{name}={value!r}' for name, value in given.items())})"
+        defined = {**self._given, **({"jobconf": self.jobconf} if self.jobconf else {})}
+        return f"MRStep({', '.join(f'{name}={value!r}' for name, value in defined.items())})"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, MRStep):
@@ -73,7 +73,7 @@ class MRStep:
             return self.jobconf
         if name not in FUNCTIONS:
             raise KeyError(name)
-        return self._given.get(name, _STAND_INS.get(name))
+        return self._given.get(name, _DEFAULT_FUNCTIONS.get(name))
 
     def calls(self, role: str, number: int) -> bool:
         """Whether functions of the program, and no command, read and write the lines of this role
@@ -89,21 +89,21 @@ class MRStep:
         return any(name.startswith(role) for name in self._given)
 
 
-def given_pair(key: Any, value: Any) -> Iterator[tuple[Any, Any]]:
+def identity_mapper(key: Any, value: Any) -> Iterator[tuple[Any, Any]]:
     """The mapper of a step without one."""
     yield key, value
 
 
-def given_values(key: Any, values: Any) -> Iterator[tuple[Any, Any]]:
+def identity_reducer(key: Any, values: Any) -> Iterator[tuple[Any, Any]]:
     """The reducer of a step that only has an ``_init`` or ``_final``."""
     for value in values:
         yield key, value
 
 
-_STAND_INS: dict[str, Callable[[Any, Any], Iterator[Any]]] = {
-    "mapper": given_pair,
-    "combiner": given_values,
-    "reducer": given_values,
+_DEFAULT_FUNCTIONS: dict[str, Callable[[Any, Any], Iterator[Any]]] = {
+    "mapper": identity_mapper,
+    "combiner": identity_reducer,
+    "reducer": identity_reducer,
 }
 
 

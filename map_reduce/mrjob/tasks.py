@@ -38,7 +38,6 @@ from map_reduce.mrjob.stages import (
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
 
-
 WHOLE_FILES_FOLDER = "whole-files"
 """The folder of a worker process for the input files of ``mapper_raw``."""
 

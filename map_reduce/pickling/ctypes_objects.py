@@ -13,6 +13,7 @@ _USE_ERRNO = 8  # as in ctypes
 
 
 def reduce_ctypes_type(value: Any, ctypes: Any) -> tuple[Any, tuple[Any, ...]] | None:
+    """Return how to make a type that ctypes derives from others, such as an array; else None."""
     if value.__bases__ == (ctypes.Array,) and value.__name__.endswith(f"_Array_{value._length_}"):
         return operator.mul, (value._type_, value._length_)
     if value.__bases__ == (ctypes._Pointer,) and value.__name__.startswith("LP_"):

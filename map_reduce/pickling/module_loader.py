@@ -1,8 +1,8 @@
 """Imports the user's modules in a worker process from the sources that came with the job.
 
-The modules are really imported here. Objects that they create on import exist, such as a
-lock, a registry or a connection, and functions and classes are found by name. ``__file__`` is the
-path on the script's machine.
+The modules are really imported here. Objects that they create on import exist, such as a lock, a
+registry or a connection, and functions and classes are found by name. ``__file__`` is the path on
+the script's machine.
 
 An import that worked in the script can fail here, because this node lacks a package or a file. Then
 only the statement that failed is skipped. The state contains the data that it would have made. If

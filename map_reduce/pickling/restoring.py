@@ -157,7 +157,7 @@ class Restorer:
     def _adopt(self, number: int, value: Any) -> None:
         node = self._nodes[number]
         self._objects[number] = value
-        if type(value) is unsent.Placeholder:
+        if type(value) is unsent.UnsentValue:
             return
         if node.form <= state.COLLECTION or node.form == state.MARKER:
             self._known[id(value)] = number
@@ -204,7 +204,7 @@ class Restorer:
         if form == state.CELL:
             return types.CellType()
         if form == state.UNSENT:
-            return unsent.Placeholder(node.name, node.detail[1]) if current is _ABSENT else current
+            return unsent.UnsentValue(node.name, node.detail[1]) if current is _ABSENT else current
         if form == state.PICKLED:
             return self._unpickle(node, current)
         if form == state.CLASS:
@@ -236,7 +236,7 @@ class Restorer:
     def _make_empty(self, node: ObjectNode) -> Any:
         _, variant, kind_part, _, refusal = node.detail
         if refusal:
-            return unsent.Placeholder(node.name, refusal)
+            return unsent.UnsentValue(node.name, refusal)
         if node.token is not None and (known := markers.find(node.token)) is not None:
             return known
         kind = self._get_value(kind_part)
@@ -345,7 +345,7 @@ class Restorer:
 
     def _is_left_to_worker(self, part: Any, value: Any) -> bool:
         """Whether a place keeps the value that the import gave it, instead of a placeholder."""
-        if type(value) is not unsent.Placeholder:
+        if type(value) is not unsent.UnsentValue:
             return False
         node = self._nodes[part[0]]
         return bool(node.detail[2]) if node.form == state.UNSENT else node.form == state.NAMED
@@ -357,7 +357,7 @@ class Restorer:
             if any(part == (number,) for _, part in node.parts) and holder in self._objects:
                 if node.form > state.COLLECTION:
                     self._replace(holder, placeholder)
-                elif type(self._objects[holder]) is not unsent.Placeholder:
+                elif type(self._objects[holder]) is not unsent.UnsentValue:
                     self._unfilled[holder] = None
 
 
@@ -452,4 +452,4 @@ def _find(module: str, name: str) -> Any:
 
 
 def _placeholder_for(node: ObjectNode, error: Exception) -> Any:
-    return unsent.Placeholder(node.name, f"{type(error).__name__}: {error}")
+    return unsent.UnsentValue(node.name, f"{type(error).__name__}: {error}")

@@ -160,14 +160,15 @@ def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
 
 
 def reduce_typing_by_value(value: Any) -> Any:
+    """Reduce a ``NewType``, a type alias or a type parameter to its definition."""
     kind = type(value).__name__
     module = value.__module__
     if kind == "NewType":
         return rebuild.make_new_type, (value.__name__, module, value.__supertype__)
     if kind == "TypeAliasType":
         if value.__type_params__:
-            made = value.__name__, module, value.__value__, value.__type_params__
-            return rebuild.make_generic_alias, made
+            arguments = value.__name__, module, value.__value__, value.__type_params__
+            return rebuild.make_generic_alias, arguments
         box: list[Any] = []
         empty, state = (value.__name__, module, box), (box, value.__value__)
         return rebuild.make_alias, empty, state, None, None, rebuild.fill_alias

@@ -1,7 +1,7 @@
 """Stands in for values of the user's modules that cannot be sent, such as open connections.
 
 The import on the node makes its own. That one is used if it has the same fingerprint as the
-script's. Otherwise a :class:`Placeholder` takes its place, so only a job that uses the value fails.
+script's. Otherwise a :class:`UnsentValue` takes its place, so only a job that uses the value fails.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class UnsentValueError(FunctionError, NameError):
     so the job does not skip records or try again."""
 
 
-class Placeholder:
+class UnsentValue:
     """Raises an :class:`UnsentValueError` when it is used in any way."""
 
     def __init__(self, name: str, reason: str) -> None:
@@ -40,7 +40,7 @@ class Placeholder:
         object.__setattr__(self, "message", message)
 
 
-def _refuse(placeholder: Placeholder, *arguments: Any, **keywords: Any) -> NoReturn:
+def _refuse(placeholder: UnsentValue, *arguments: Any, **keywords: Any) -> NoReturn:
     raise UnsentValueError(object.__getattribute__(placeholder, "message"))
 
 
@@ -52,7 +52,7 @@ for _name in (
     *_OPERATORS,
     *(f"r{operator}" for operator in _OPERATORS),
 ):
-    setattr(Placeholder, f"__{_name}__", _refuse)
+    setattr(UnsentValue, f"__{_name}__", _refuse)
 
 
 def fingerprint(value: Any) -> tuple[Any, ...]:

@@ -520,7 +520,7 @@ class BundleBuilder:
             raise
         except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
             placeholder = DeferredCall(
-                unsent.Placeholder, (f"{module.__name__}.{name}", str(error))
+                unsent.UnsentValue, (f"{module.__name__}.{name}", str(error))
             )
             self._contents[module.__name__][name] = pickle.dumps(placeholder, PROTOCOL)
 

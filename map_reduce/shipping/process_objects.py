@@ -113,6 +113,7 @@ _POOLS = {
 
 
 def process_object_reducers() -> Mapping[type, Callable[[Any], Any]]:
+    """Return the functions that reduce objects of one process, by the type of these objects."""
     loaded = {
         getattr(sys.modules[module], name): make
         for (module, name), make in _POOLS.items()

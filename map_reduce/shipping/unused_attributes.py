@@ -1,7 +1,7 @@
 """Leaves out the unpicklable attributes that a job's functions do not use.
 
-This concerns the object whose methods are the functions, or define them.
-Many programs look like this::
+This concerns the object whose methods are the functions, or define them. Many programs look like
+this::
 
     class App:
         def __init__(self):

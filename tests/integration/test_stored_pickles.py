@@ -67,7 +67,7 @@ for data in functions:
 """
 
 RUN_JOBS = """
-import os, sys
+import os, sys, time
 from map_reduce import reducers
 from map_reduce.client.server_interface import ServerInterface
 
@@ -88,10 +88,15 @@ def words(number, line):
 
 with ServerInterface(*sys.argv[1:], quiet=True) as server:
     failed = server.startup(["1", "two"], refuse, reducers.sum)
-    try:
-        failed.result()
-    except Refusal:
-        print(failed.id)
+    print(failed.id)
+    if sys.argv[1] == "embedded":
+        try:
+            failed.result()
+        except Refusal:
+            pass
+    else:  # asking for the result would release the job
+        while not any(job.id == failed.id and job.phase == "failed" for job in server.jobs()):
+            time.sleep(0.05)
     finished = server.startup(["b a", "b"], words, reducers.top(1))
     finished.wait()
     print(finished.id)
@@ -110,7 +115,8 @@ try:
     server.attach(sys.argv[2]).result()
 except MapError as error:
     print(type(error.__cause__).__name__, error.__cause__)
-print(sorted((key, type(top[0]).__name__) for key, top in server.attach(sys.argv[3]).result().items()))
+results = server.attach(sys.argv[3]).result()
+print(sorted((key, type(top[0]).__name__) for key, top in results.items()))
 """
 
 MRJOB_PROGRAM = """
