@@ -117,7 +117,7 @@ def are_plain(data: bytes) -> bool:
 
 
 def dict_from(parts: Parts, job_id: str, load_next: LoadNext = pickle.load) -> dict[Any, Any]:
-    """Return the results of parts that are in memory, as :func:`dict_in` does for files."""
+    """Return the results of parts that are in memory, as :func:`dict_in` does."""
     return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
 
 
