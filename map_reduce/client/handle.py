@@ -29,7 +29,7 @@ from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import JobError, MapReduceError, UserCodeError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus
-from map_reduce.pickling.results import Broadcast
+from map_reduce.pickling.broadcast import Broadcast
 from map_reduce.session.cluster import Access
 from map_reduce.util.lazy import Late, Log
 

@@ -64,7 +64,7 @@ from map_reduce.records.paxos import Birth
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.modules import digest_of_imports, slow_imports
+from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
 from map_reduce.util.lazy import Late, Log
 
 if TYPE_CHECKING:

@@ -69,7 +69,7 @@ def test_workers_make_no_dict_to_look_plain_results_up(server, name):
 
     def look_up(_, key):
         value = broadcast[key]
-        assert not isinstance(broadcast._held, dict)
+        assert not isinstance(broadcast._contents, dict)
         return [(key, value)]
 
     later = server.startup([*RESULTS[name]], look_up, lambda _, values: values[0])

@@ -10,7 +10,8 @@ from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.results.fetch import ResultPairs, files_of, form_of, pieces_of
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import JobStatus, OutputPart
-from map_reduce.pickling.results import Broadcast, BroadcastDict, are_plain, dict_from, dict_in
+from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
+from map_reduce.pickling.results import are_plain, dict_from, dict_in
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle_next
 

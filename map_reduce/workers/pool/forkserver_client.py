@@ -165,7 +165,7 @@ class Template:
 
 def _installed_at() -> tuple[int, ...]:
     """When a package was last installed, updated or removed, in each folder that has some."""
-    from map_reduce.pickling.objects import install_folders  # late: few jobs need packages
+    from map_reduce.pickling.ownership import install_folders  # late: few jobs need packages
 
     folders = sorted(filter(os.path.isdir, install_folders()))
     return tuple(os.stat(folder).st_mtime_ns for folder in folders)

@@ -66,7 +66,7 @@ class _Preload:
 
 def _is_installed(name: str) -> bool:
     """Whether the script has imported this module from an installed package."""
-    from map_reduce.pickling.objects import is_own  # late: few jobs import that much
+    from map_reduce.pickling.ownership import is_own  # late: few jobs import that much
 
     return name in sys.modules and not is_own(sys.modules.get(name.partition(".")[0]))
 
