@@ -11,7 +11,8 @@ from map_reduce.messages import Account, Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.view import Detector
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, VirtualProcess
+from map_reduce.transport.effects import Sleep
 
 if TYPE_CHECKING:
     from simulation.world import RingWorld

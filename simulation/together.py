@@ -47,14 +47,13 @@ from map_reduce.testing.simulator.node import JobService, SimulatedCluster, Virt
 from map_reduce.testing.simulator.plan import Act, JobPlan
 from map_reduce.testing.simulator.world import (
     SECOND_US,
-    AskNodes,
     Draws,
     Host,
-    Sleep,
     VirtualProcess,
     in_silence,
 )
 from map_reduce.transport import Ask, Procedure, refusal, translated
+from map_reduce.transport.effects import AskAll, Sleep
 from simulation import command
 from simulation.blocks.mutants import FAITHFUL
 from simulation.blocks.plan import BlockKind, BlockPlan
@@ -284,7 +283,7 @@ class WholeRun(BlockRun):
 
     def _choose_members(self) -> VirtualProcess[tuple[Replica, ...]]:
         line = yield from self._look_up(identifier_of(f"job {self._plan.seed}"))
-        replies = yield AskNodes({member: Ask(member, GetReplica()) for member in line[:REPLICAS]})
+        replies = yield AskAll({member: GetReplica() for member in line[:REPLICAS]})
         found = [replies[member].replica for member in line if member in replies]
         if not found:
             raise Unreachable("nobody keeps records")

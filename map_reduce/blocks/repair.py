@@ -1,6 +1,6 @@
 """Keep the copies of blocks where they belong: carry out the keeper's decisions on a node.
 
-The BlockKeeper (``blocks/repair_plan.py``) decides. This module adds the store, a rate limit, a disk
+The BlockKeeper (``repair_plan.py``) decides. This module adds the store, a rate limit, a disk
 that can be full, and a way to stop. It is also written as steps, which ask for a peer's answer, for
 the disk, and for time. In a node, one thread carries them out at intervals, and hands over the
 blocks at the end; the simulator of blocks does it in virtual time.
@@ -34,7 +34,6 @@ from map_reduce.blocks.transfer import (
     TransferEffect,
     UseDisk,
     Verify,
-    Wait,
 )
 from map_reduce.errors import BlockMissingError, Refused, Unreachable
 from map_reduce.messages import (
@@ -51,6 +50,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Ask, Clock, translated
+from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import perform
 
 log = logging.getLogger(__name__)
@@ -74,8 +74,8 @@ class RepairPeers(Protocol):
     def ask(self, ask: Ask, timeout_s: float | None = None) -> Message: ...
 
 
-RepairSteps = Generator[Ask | UseDisk | Wait, Any, T]
-"""A Wait can end early, if the repair is stopped. Asking raises ClusterError."""
+RepairSteps = Generator[Ask | UseDisk | Sleep, Any, T]
+"""A Sleep can end early, if the repair is stopped. Asking raises ClusterError."""
 
 
 class RepairPace(msgspec.Struct, frozen=True):
@@ -198,14 +198,14 @@ class Repair:
         """Run :meth:`leaving_steps`. Call this after the last step."""
         perform(self.leaving_steps(), self._carry_out)
 
-    def _carry_out(self, wish: Ask | UseDisk | Wait) -> object:
+    def _carry_out(self, wish: Ask | UseDisk | Sleep) -> object:
         match wish:
             case Ask():
                 bulk = isinstance(wish.message, BULK)
                 return self._peers.ask(wish, PIECE_TIMEOUT_S if bulk else None)
             case UseDisk(call):
                 return call()
-            case Wait(seconds):
+            case Sleep(seconds):
                 return self._stop.wait(seconds)
 
     # ------------------------------------------------------------------ the steps
@@ -250,7 +250,7 @@ class Repair:
             case Allow(size_bytes):
                 # a leaving node is in a hurry, others keep to the rate
                 if not self._keeper.leaving and (wait_s := self._bytes.take(size_bytes)):
-                    yield Wait(wait_s)
+                    yield Sleep(wait_s)
                 self._before_end()
             case Load(ref, offset, length_bytes):
                 return (yield UseDisk(partial(self._load, ref, offset, length_bytes)))
@@ -262,7 +262,7 @@ class Repair:
                 self._store.discard(ref.name)
             case End(job):
                 self._end(job, news=True)
-            case Wait():
+            case Sleep():
                 yield effect
             case _:
                 raise AssertionError(f"{effect} is not asked for in repair")

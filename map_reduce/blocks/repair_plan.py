@@ -36,7 +36,6 @@ from map_reduce.blocks.transfer import (
     T,
     TransferEffect,
     Verify,
-    Wait,
     fetch,
     request,
     send,
@@ -61,6 +60,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of, in_arc
 from map_reduce.ring.lookup import lookup, replica_group
 from map_reduce.transport import Ask, Procedure, translated
+from map_reduce.transport.effects import Sleep
 
 # ----------------------------------------------------------------------
 # Find blocks that a member holds outside their replica group, and hand over blocks on leaving.
@@ -685,7 +685,7 @@ class BlockKeeper:
                 break
             if problems:
                 try:
-                    yield Wait(self._settle_s / 2)
+                    yield Sleep(self._settle_s / 2)
                 except ClusterError:
                     break  # out of time
                 if self._is_alone():
@@ -706,7 +706,7 @@ def _until(
     """Run the procedure until ``end_s``; after that, all its requests, waits and moves fail."""
 
     def grant(effect: TransferEffect) -> BlockProcedure[object]:
-        if now_s() >= end_s and isinstance(effect, Ask | Allow | Wait):
+        if now_s() >= end_s and isinstance(effect, Ask | Allow | Sleep):
             raise Unreachable(why)
         return (yield effect)
 

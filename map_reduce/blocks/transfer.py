@@ -66,7 +66,7 @@ from map_reduce.messages.identifiers import (
     new_digest,
 )
 from map_reduce.ring.lookup import majority, replica_group
-from map_reduce.transport import Ask, refusal
+from map_reduce.transport.effects import Ask, Sleep, refusal
 
 T = TypeVar("T")
 
@@ -156,12 +156,6 @@ class Allow(msgspec.Struct, frozen=True):
     size_bytes: int
 
 
-class Wait(msgspec.Struct, frozen=True):
-    """Let time pass. -> None"""
-
-    seconds: float
-
-
 class UseDisk(NamedTuple):
     """Returns the result of the call, which reads or writes blocks. Raises MapReduceError."""
 
@@ -169,7 +163,7 @@ class UseDisk(NamedTuple):
 
 
 TransferEffect = (
-    Ask | Load | Keep | TakeOwn | Adopt | Verify | Discard | End | KeptFirst | Allow | Wait
+    Ask | Load | Keep | TakeOwn | Adopt | Verify | Discard | End | KeptFirst | Allow | Sleep
 )
 
 BlockProcedure = Generator[TransferEffect, Any, T]

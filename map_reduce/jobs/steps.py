@@ -24,7 +24,7 @@ successor lists. Masters are told of each change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable
 from enum import Enum
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -33,10 +33,10 @@ from map_reduce.messages import (
     BlockRef,
     Done,
     EndJob,
-    Message,
 )
-from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.identifiers import Member
 from map_reduce.records.steps import RecordWish
+from map_reduce.transport.effects import Ask, AskAll
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
@@ -64,22 +64,6 @@ class PutFile(NamedTuple):
     path: str
 
 
-class AskNode(NamedTuple):
-    """Send a message to a node. The answer is a message of one of the ``kinds``. Raises
-    ClusterError: NotListening if the node's process has ended."""
-
-    address: Address
-    message: Message
-    kinds: tuple[type[Message], ...]
-
-
-class AskEach(NamedTuple):
-    """Send messages to several nodes. The answer has the replies that came in time, by member."""
-
-    messages: Mapping[Member, Message]
-    within_s: float
-
-
 class Turn(Protocol):
     """A lock for steps that must not run at the same time, such as a ``threading.Lock``."""
 
@@ -94,7 +78,7 @@ class TakeTurn(NamedTuple):
     turn: Turn
 
 
-Wish = RecordWish | FetchBlock | StoreBlock | PutFile | AskNode | AskEach | TakeTurn
+Wish = RecordWish | FetchBlock | StoreBlock | PutFile | Ask | AskAll | TakeTurn
 Steps = Generator[Wish, Any, T]
 
 
@@ -137,7 +121,7 @@ def tell(member: Member, message: EndJob) -> Steps[None]:
     """Send a message that can be lost. Repeat it a few times if the node is only busy."""
     for tries_left in reversed(range(TELL_TRIES)):
         try:
-            yield AskNode(member.address, message, (Done,))
+            yield Ask(member.address, message, (Done,))
             return
         except ClusterError as error:
             busy = isinstance(error, Unreachable) and error.connected

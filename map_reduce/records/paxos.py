@@ -79,7 +79,7 @@ or the error. In a node, :func:`grant` answers; in the simulators, a simulated n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
@@ -104,6 +104,7 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Address, Member, sha256
 from map_reduce.messages.names import NamesByJob
+from map_reduce.transport.effects import AskAll
 
 T = TypeVar("T")
 
@@ -701,7 +702,7 @@ class Proposer:
             replica: AcceptRecord(record.name, replica.identity, ballot, new)
             for replica in members_of(configs)
         }
-        replies = yield AskAll(messages, enough)
+        replies = yield AskAll(messages, enough=enough)
         _check_buried(replies)
         self._learn_conflicts(record, replies)
         accepting = [r for r, reply in replies.items() if isinstance(reply, RecordAccepted)]
@@ -748,7 +749,7 @@ class Proposer:
         while True:
             wanted |= dict.fromkeys(members_of(deciding(held)) if held else ())
             todo = [replica for replica in wanted if replica not in held]
-            replies = yield AskAll({r: _request(record, r, ballot) for r in todo}, enough)
+            replies = yield AskAll({r: _request(record, r, ballot) for r in todo}, enough=enough)
             _check_buried(replies)
             held |= _only_held(replies)
             self._learn_conflicts(record, replies)
@@ -859,18 +860,6 @@ def _names(members: Config) -> str:
 
 
 Replies = dict[Replica, Message]
-
-
-class AskAll(NamedTuple):
-    """Send each replica its message, all at the same time.
-
-    The driver resumes the procedure as soon as ``enough(replies so far)`` is true, all replicas
-    have answered, or the time for one request is over. Later replies are dropped; sent messages are
-    not taken back. ``enough`` is quick and changes nothing.
-    """
-
-    messages: Mapping[Replica, Message]
-    enough: Callable[[Replies], bool]
 
 
 class BackOff(NamedTuple):

@@ -66,7 +66,6 @@ from map_reduce.records.steps import (
     FindReplicas,
     ForgetRecord,
     MoveRecord,
-    Pause,
     ReadRecord,
     RecordSteps,
     RecordWish,
@@ -74,6 +73,7 @@ from map_reduce.records.steps import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Clock
+from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import perform
 
 log = logging.getLogger(__name__)
@@ -484,9 +484,9 @@ class RecordCare:
             yield MoveRecord(record, members, within_s)
         except ClusterError as error:
             log.info("record %s could not be moved: %s", held.name, error)
-            yield Pause(PAUSE_S, self._stop)
+            yield Sleep(PAUSE_S, self._stop)
             return False
-        yield Pause(PAUSE_S, self._stop)
+        yield Sleep(PAUSE_S, self._stop)
         log.info("record %s is now stored on %s", held.name, ", ".join(map(str, members)))
         return True
 
@@ -532,4 +532,4 @@ class RecordCare:
             if state.deleted:
                 self._own.bury(held.name, int(time.time()))
                 yield ForgetRecord(record)
-        yield Pause(PAUSE_S, self._stop)
+        yield Sleep(PAUSE_S, self._stop)

@@ -56,7 +56,6 @@ from map_reduce.messages.identifiers import Address, Identifier, Member, identif
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import (
     Acceptor,
-    AskAll,
     BackOff,
     Held,
     Persist,
@@ -70,6 +69,7 @@ from map_reduce.records.paxos import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Clock, Posted
+from map_reduce.transport.effects import AskAll
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.util.lazy import Log

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from map_reduce.messages.blocks import (
     Config,
@@ -12,6 +13,7 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import Record
+from map_reduce.transport.effects import Sleep
 
 if TYPE_CHECKING:
     from map_reduce.records.service import Records
@@ -73,19 +75,6 @@ class SeeReplicas(NamedTuple):
     replicas: Sequence[Replica]
 
 
-class Flag(Protocol):
-    """Ends a pause early: a ``threading.Event``."""
-
-    def wait(self, timeout: float) -> bool: ...
-
-
-class Pause(NamedTuple):
-    """Returns after ``seconds``, or as soon as ``until`` is set."""
-
-    seconds: float
-    until: Flag
-
-
 RecordWish = (
     ReadRecord
     | ChangeRecord
@@ -95,7 +84,7 @@ RecordWish = (
     | FindOwners
     | FindReplicas
     | SeeReplicas
-    | Pause
+    | Sleep
 )
 RecordSteps = Generator[RecordWish, Any, T]
 
@@ -119,5 +108,5 @@ def grant(records: Records, wish: RecordWish) -> Any:
             return records.replicas_of(nodes)
         case SeeReplicas(replicas):
             return records.sights(replicas)
-        case Pause(seconds, until):
-            return until.wait(seconds)
+        case Sleep(seconds, until):
+            return time.sleep(seconds) if until is None else until.wait(seconds)

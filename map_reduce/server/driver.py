@@ -12,8 +12,6 @@ from map_reduce.jobs.executor.executor import Attempts
 from map_reduce.jobs.master.master import job_of
 from map_reduce.jobs.master.registry import Masters
 from map_reduce.jobs.steps import (
-    AskEach,
-    AskNode,
     Crew,
     FetchBlock,
     PutFile,
@@ -42,6 +40,7 @@ from map_reduce.messages import (
 )
 from map_reduce.records.service import Parallel, Records
 from map_reduce.records.steps import grant
+from map_reduce.transport.effects import Ask, AskAll
 from map_reduce.transport.peers import Peers, answer_each, perform
 from map_reduce.transport.threads import Threads
 
@@ -104,11 +103,12 @@ class ThreadDriver:
                 return self._blocks.put(name, data)
             case PutFile(ref, path):
                 return self._blocks.put_file(ref, Path(path))
-            case AskNode(address, message, kinds):
-                return self._peers.request(address, message, *kinds)
-            case AskEach(messages, within_s):
+            case Ask():
+                return self._peers.ask(wish)
+            case AskAll(messages, timeout_s, enough):
                 assert self._parallel is not None, "only masters ask all nodes at once"
-                return self._parallel.ask(dict(messages), within_s, lambda replies: False)
+                assert timeout_s is not None, "masters say how long they wait"
+                return self._parallel.ask(messages, timeout_s, enough)
             case _:
                 return grant(self._records, wish)
 

@@ -8,37 +8,36 @@ There are two transports. A node in a script needs neither (``server/standalone.
       channel.py         Pyro4 frames over one socket, each complete and under a deadline;
                          bulk frames are compressed if the network is slow
     wire.py            messages as bytes, and a request's bytes into its reply's
+    effects.py         what procedures yield to ask nodes or to wait
     peers.py           ask nodes, one by one or in batches
 
 Only these modules import Pyro4, so ``import map_reduce`` does not.
 ``docs/decisions/0003-pyro4-transport.md`` explains how Pyro4 is used.
-
-**Procedures** are steps of a protocol, written as generators that never block. A step yields an
-:class:`Ask` for each request to a peer, and receives the reply or
-:class:`~map_reduce.errors.Unreachable`::
-
-    def stabilize(self) -> Procedure[None]:
-        try:
-            view = yield Ask(self.successors.first, GetNeighbours())
-        except Unreachable:
-            ...
-
-Between two yields a step is atomic: its driver prevents all other access to the state. The
-published proof and the simulator use the same granularity. A driver carries out one Ask at a time,
-and holds no lock meanwhile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable
+from typing import Protocol
 
-import msgspec
+from map_reduce.messages import Message, Request
+from map_reduce.messages.identifiers import Address
+from map_reduce.transport.effects import NOT_SHARED, Ask, Procedure, T, refusal, translated
 
-from map_reduce.errors import ClusterError, ProtocolError, Refused
-from map_reduce.messages import Busy, Message, No, Request
-from map_reduce.messages.identifiers import Address, Member
+__all__ = [
+    "NOT_SHARED",
+    "Ask",
+    "Clock",
+    "Handler",
+    "Hold",
+    "Posted",
+    "Procedure",
+    "T",
+    "ToHold",
+    "Transport",
+    "refusal",
+    "translated",
+]
 
 Handler = Callable[[Request], Message]
 """Answers a request at once: it never waits and never makes a remote call."""
@@ -138,65 +137,3 @@ class Transport(Protocol):
 
     def close(self) -> None:
         """Stop answering, cut open connections, and return when all threads have ended."""
-
-
-# ------------------------------------------------------------------ procedures
-
-
-T = TypeVar("T")
-E = TypeVar("E")
-W = TypeVar("W")
-
-NOT_SHARED: AbstractContextManager[object] = nullcontext()
-"""For state that no other code uses."""
-
-
-class Ask(msgspec.Struct, frozen=True):
-    """Send ``message`` to ``peer`` and resume with the reply.
-
-    ``peer`` is an Address only if no member is known yet (joining, a client's first call).
-    """
-
-    peer: Member | Address
-    message: Message
-
-    @property
-    def address(self) -> Address:
-        return self.peer.address if isinstance(self.peer, Member) else self.peer
-
-
-Procedure = Generator[Ask, Message, T]
-
-
-def refusal(ask: Ask, reply: Message) -> ClusterError:
-    """The error for a reply of a kind that the asker cannot use: Refused for No and Busy, and
-    ProtocolError for one that makes no sense."""
-    asked = type(ask.message).__name__
-    if isinstance(reply, No):
-        return Refused(f"{ask.address} refused {asked}: {reply.reason}")
-    if isinstance(reply, Busy):
-        return Refused(f"{ask.address} is busy and did not accept {asked}")
-    return ProtocolError(f"{ask.address} answered {asked} with {type(reply).__name__}")
-
-
-def translated(
-    procedure: Generator[E, Any, T],
-    grant: Callable[[E], Generator[W, Any, object]],
-    atomically: AbstractContextManager[object] = NOT_SHARED,
-) -> Generator[W, Any, T]:
-    """Run a procedure to its end, as ``peers.perform`` does, but with a ``grant`` that consists of
-    steps, too, for another driver."""
-    reply: object = None
-    error: Exception | None = None
-    while True:
-        with atomically:
-            try:
-                wanted = procedure.send(reply) if error is None else procedure.throw(error)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-        reply, error = None, None
-        try:
-            reply = yield from grant(wanted)
-        except Exception as failure:  # noqa: BLE001  # as above
-            error = failure

@@ -190,7 +190,10 @@ class Peers:
 
     def ask(self, ask: Ask, timeout_s: float | None = None) -> Message:
         """Carry out the Ask of a procedure."""
-        return self.send(ask.address, ask.message, timeout_s)
+        reply = self.send(ask.address, ask.message, timeout_s)
+        if not ask.accepts(reply):
+            raise refusal(ask, reply)
+        return reply
 
     @overload
     def request(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from map_reduce.blocks.repair import Repair
 from map_reduce.blocks.repair_plan import BlockKeeper
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import UseDisk, Wait
+from map_reduce.blocks.transfer import UseDisk
 from map_reduce.errors import Refused
 from map_reduce.messages import (
     BlockRef,
@@ -20,8 +20,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.node import answers_about_blocks
-from map_reduce.testing.simulator.world import SECOND_US, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, VirtualProcess
 from map_reduce.transport import Ask, translated
+from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.user import asked
 from simulation.process import MemberProcess
@@ -135,14 +136,14 @@ class BlockProcess(MemberProcess):
         self._in_order = self.keeper.leaving and not problems  # a lone node hands over nothing
         super().leave()
 
-    def _grant(self, wish: Ask | UseDisk | Wait) -> VirtualProcess[Any]:
+    def _grant(self, wish: Ask | UseDisk | Sleep) -> VirtualProcess[Any]:
         match wish:
             case Ask():
                 return (yield from asked(wish))
             case UseDisk(call):
                 return (yield from self.on_disk(call))
-            case Wait(seconds):
-                return (yield Sleep(seconds))
+            case Sleep():
+                return (yield wish)
 
     def _discards(self, name: str) -> None:
         """A surplus copy is about to be deleted."""

@@ -20,8 +20,9 @@ from map_reduce.blocks.transfer import (
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
-from map_reduce.testing.simulator.world import AskNodes, VirtualProcess
+from map_reduce.testing.simulator.world import VirtualProcess
 from map_reduce.transport import Ask, Procedure
+from map_reduce.transport.effects import AskAll
 
 if TYPE_CHECKING:
     from simulation.blocks.process import BlockProcess
@@ -55,10 +56,10 @@ def asked(ask: Ask) -> VirtualProcess[Message]:
     if not isinstance(ask.message, BULK):
         reply: Message = yield ask
         return reply
-    replies: dict[int, Message] = yield AskNodes({0: ask}, PIECE_TIMEOUT_S)
+    replies: dict[Member, Message] = yield AskAll({ask.peer: ask.message}, PIECE_TIMEOUT_S)
     if not replies:
         raise Unreachable(f"{ask.address} gave no answer in time")
-    return replies[0]
+    return replies.popitem()[1]
 
 
 class User:

@@ -11,8 +11,9 @@ from map_reduce.blocks.service import STORE_RETRY_S, STORE_S_MAX
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Address, Identifier, Member, digest_of, identifier_of
-from map_reduce.testing.simulator.world import SECOND_US, WRITTEN, Draws, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, WRITTEN, Draws, VirtualProcess
 from map_reduce.transport import Procedure, translated
+from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.process import BlockProcess

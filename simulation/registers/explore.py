@@ -35,7 +35,6 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.paxos import (
     Acceptor,
-    AskAll,
     Birth,
     Held,
     Known,
@@ -46,6 +45,7 @@ from map_reduce.records.paxos import (
     Reply,
     is_quorum,
 )
+from map_reduce.transport.effects import AskAll
 from simulation.registers.judge import builds_on
 
 Call = Callable[[Proposer, Record], RecordProcedure[Any]]

@@ -19,7 +19,6 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Identifier, Member
 from map_reduce.records.paxos import (
     Acceptor,
-    AskAll,
     Birth,
     Held,
     Persist,
@@ -36,10 +35,10 @@ from map_reduce.testing.simulator.world import (
     WRITTEN,
     Draws,
     Host,
-    Sleep,
     VirtualProcess,
     World,
 )
+from map_reduce.transport.effects import AskAll, Sleep
 from simulation.registers.judge import RecordJudge
 from simulation.registers.mutants import FAITHFUL, RecordMutant
 from simulation.registers.plan import RecordPlan

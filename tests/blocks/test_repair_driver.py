@@ -9,7 +9,7 @@ import pytest
 
 from map_reduce.blocks.repair import LATE_INTERVALS, RateLimit, Repair, RepairPace
 from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.transfer import Wait, fetch
+from map_reduce.blocks.transfer import fetch
 from map_reduce.errors import BlockMissingError, MapReduceError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -38,6 +38,7 @@ from map_reduce.messages.identifiers import (
     distance,
     identifier_of,
 )
+from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import Peers, perform
 
 MEMBERS = sorted(
@@ -474,7 +475,7 @@ def test_a_repair_stopped_during_a_pause_fetches_no_more_blocks():
         net[SECOND].put(f"a/input/{number}")
 
     def carry_out(wish):
-        if isinstance(wish, Wait):
+        if isinstance(wish, Sleep):
             repair.stop()
             return True
         return repair._carry_out(wish)

@@ -15,7 +15,7 @@ from map_reduce.jobs.master.context import Changes, Leases, Surroundings
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
 from map_reduce.jobs.scheduling.tasks import NodeSlots
-from map_reduce.jobs.steps import AskNode, FetchBlock
+from map_reduce.jobs.steps import FetchBlock
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -34,6 +34,7 @@ from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
+from map_reduce.transport.effects import Ask
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))
 ME, MASTER, OTHER = NODES
@@ -145,12 +146,12 @@ class World:
                     )
                 case ChangeRecord(_, change):
                     self.lease = Lease.decode(change(self.lease.encode()))
-                case AskNode(address, EndJob() as message):
+                case Ask(address, EndJob() as message):
                     self.ended.append((address, message.blocks))
                     answer = Done()
-                case AskNode(_, WatchJobs()) if self.epoch is None:
+                case Ask(_, WatchJobs()) if self.epoch is None:
                     error = NotListening("for a test")
-                case AskNode(_, WatchJobs()):
+                case Ask(_, WatchJobs()):
                     answer = JobsWatched((self.epoch,))
 
 

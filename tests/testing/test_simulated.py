@@ -10,8 +10,7 @@ import pytest
 
 from map_reduce import counter
 from map_reduce.errors import FunctionError
-from map_reduce.execution.map import mapper
-from map_reduce.execution.reduce import mergers
+from map_reduce.execution.reduce import mergers, reducer
 from map_reduce.execution.shuffle.tables import PackedPairs
 from map_reduce.testing import sequential, simulate
 from map_reduce.testing.simulator.plan import draw_plan
@@ -79,7 +78,7 @@ def test_a_job_that_sorts_does_so_whoever_dies():
 def unsorted():
     """Reduce tasks that leave keys as they come."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mapper, "sorted_keys", list)
+        patch.setattr(reducer, "sorted_keys", list)
         patch.setattr(mergers, "_are_sorted", lambda pairs: True)
         patch.setattr(PackedPairs, "take", lambda pairs, segment: False)
         yield

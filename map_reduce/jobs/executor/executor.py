@@ -61,7 +61,7 @@ from map_reduce.jobs.executor.fetch import LostSource
 from map_reduce.jobs.executor.output import TaskOutputs, WorkDone
 from map_reduce.jobs.executor.state import Services
 from map_reduce.jobs.master.context import Self
-from map_reduce.jobs.steps import AskNode, Crew, Driver, PutFile, Steps, StoreBlock, in_one
+from map_reduce.jobs.steps import Crew, Driver, PutFile, Steps, StoreBlock, in_one
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -105,6 +105,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.ring.lookup import CHOICES
 from map_reduce.transport import Clock
+from map_reduce.transport.effects import Ask
 from map_reduce.transport.peers import AnswerHeard, answer_each
 from map_reduce.util.lazy import Log
 from map_reduce.workers.protocol import Assignment, Made, WorkerPool
@@ -578,7 +579,7 @@ class Attempts:
     ) -> Steps[bool]:
         message = AttemptsRunning(job_id, self._self.member, running)
         try:
-            reply = yield AskNode(master, message, (Done, JobOver, NoJob))
+            reply = yield Ask(master, message, (Done, JobOver, NoJob))
         except ClusterError as error:
             yield from self._bear_with(job_id, str(error))
             return False

@@ -13,7 +13,7 @@ import msgspec
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.tasks import NodeSlots
-from map_reduce.jobs.steps import AskNode, Crew, Driver, Steps, tell
+from map_reduce.jobs.steps import Crew, Driver, Steps, tell
 from map_reduce.messages import (
     ENDED,
     Busy,
@@ -32,6 +32,7 @@ from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RE
 from map_reduce.records.steps import FindOwners
 from map_reduce.ring.lookup import replica_group, survey
 from map_reduce.transport import Clock
+from map_reduce.transport.effects import Ask
 from map_reduce.transport.peers import AnswerHeard, Peers, perform
 from map_reduce.transport.threads import run_guarded
 from map_reduce.util.lazy import Log
@@ -101,7 +102,7 @@ def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
         return None
     for member in group:
         try:
-            reply = yield AskNode(member.address, question, kinds)
+            reply = yield Ask(member.address, question, kinds)
         except ClusterError:
             continue
         if isinstance(reply, JobStatus):

@@ -71,7 +71,7 @@ from map_reduce.jobs.scheduling.tasks import (
     Tick,
     Written,
 )
-from map_reduce.jobs.steps import AskEach, Crew, FetchBlock, Steps, bits_of
+from map_reduce.jobs.steps import Crew, FetchBlock, Steps, bits_of
 from map_reduce.messages import (
     CUT_OFF,
     SPEC_BYTES_MAX,
@@ -110,7 +110,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth
-from map_reduce.records.steps import Pause
+from map_reduce.transport.effects import AskAll, Sleep
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
@@ -529,7 +529,7 @@ class JobMaster:
                 with self._lock:
                     self._is_waiting, self._waiting_for = False, ()
                 return result
-            yield Pause(RETRY_S, self._closing)
+            yield Sleep(RETRY_S, self._closing)
         return None
 
     def _wait_for_record(self, error: ClusterError) -> Steps[None]:
@@ -568,7 +568,7 @@ class JobMaster:
             )
             for node in nodes
         }
-        replies: dict[Member, Message] = yield AskEach(messages, ADOPTION_S)
+        replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S)
         holdings = {one: reply for one, reply in replies.items() if isinstance(reply, JobAdopted)}
         return TakenOver(nodes, written, holdings)
 

@@ -17,7 +17,7 @@ from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.journal import WITHIN_S
 from map_reduce.jobs.master.master import job_of, read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
-from map_reduce.jobs.steps import AskNode, Crew, FetchBlock, Steps, tell
+from map_reduce.jobs.steps import Crew, FetchBlock, Steps, tell
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
@@ -45,6 +45,7 @@ from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease, remarked
 from map_reduce.records.paxos import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
+from map_reduce.transport.effects import Ask
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
@@ -491,7 +492,7 @@ class Watcher:
         message = WatchJobs(tuple(job_ids))
         epochs: Iterable[int | None]
         try:
-            reply: JobsWatched = yield AskNode(master.address, message, (JobsWatched,))
+            reply: JobsWatched = yield Ask(master.address, message, (JobsWatched,))
             epochs = reply.epochs
         except NotListening:
             epochs = [0] * len(job_ids)  # its process has ended, so it is master of nothing

@@ -38,7 +38,7 @@ J7  If a node was asked to cancel the job, and lives, soon no more attempts begi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -64,8 +64,6 @@ from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
 from map_reduce.jobs.scheduling.tasks import NodeSlots
 from map_reduce.jobs.steps import (
-    AskEach,
-    AskNode,
     Crew,
     FetchBlock,
     PutFile,
@@ -120,7 +118,6 @@ from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import (
     Acceptor,
-    AskAll,
     BackOff,
     Birth,
     Persist,
@@ -134,7 +131,6 @@ from map_reduce.records.steps import (
     FindSilent,
     ForgetRecord,
     MoveRecord,
-    Pause,
     ReadRecord,
     RecordSteps,
     SeeReplicas,
@@ -144,16 +140,15 @@ from map_reduce.testing.simulator.plan import TROUBLE_S, JobFault, JobPlan
 from map_reduce.testing.simulator.world import (
     SECOND_US,
     TIMEOUT_S,
-    AskNodes,
     Draws,
     Host,
     Network,
-    Sleep,
     VirtualProcess,
     World,
     in_silence,
 )
-from map_reduce.transport import Ask, refusal, translated
+from map_reduce.transport import Ask, translated
+from map_reduce.transport.effects import AskAll, Sleep
 from map_reduce.transport.peers import AnswerHeard, Outbox
 from map_reduce.workers.protocol import Assignment, Made, matches
 
@@ -350,13 +345,8 @@ class VirtualDriver:
             case TakeTurn(turn):
                 while not turn.acquire(blocking=False):
                     yield Sleep(TURN_S)
-            case AskNode(address, message, kinds):
-                ask = Ask(address, message)
-                if isinstance(reply := (yield ask), kinds):
-                    return reply
-                raise refusal(ask, reply)
-            case AskEach(messages, within_s):
-                return (yield from _ask_each(messages, within_s))
+            case Ask() | AskAll() | Sleep():
+                return (yield wish)
             case FindOwners(place):
                 return (yield from around.owners(place))
             case FetchBlock(ref):
@@ -369,25 +359,23 @@ class VirtualDriver:
             case FindSilent(record):
                 replicas = proposer.known(record).members
                 ask_all = {one: GetRecord(record.name, one.identity) for one in replicas}
-                replies = yield from _ask_each(ask_all, self._timeout_s)
+                replies = yield AskAll(ask_all, self._timeout_s)
                 return tuple(
                     one.address for one in replicas if not isinstance(replies.get(one), RecordHeld)
                 )
             case FindReplicas(nodes):
-                found = yield from _ask_each(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
+                found = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
                 return {
                     node: reply.replica
                     for node, reply in found.items()
                     if isinstance(reply, ReplicaIs)
                 }
             case SeeReplicas(replicas):
-                seen = yield from _ask_each(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
+                seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
                 return {
                     one: reply.replica if isinstance(reply, ReplicaIs) else None
                     for one, reply in seen.items()
                 }
-            case Pause(seconds):
-                yield Sleep(seconds)
         return None
 
     def settle(
@@ -405,22 +393,12 @@ class VirtualDriver:
         if left_s <= 0:
             return {}
         if isinstance(wanted, AskAll):
-            asks = {one: Ask(one.address, message) for one, message in wanted.messages.items()}
             found: dict[Any, Any]
-            found = yield AskNodes(asks, min(self._timeout_s, left_s), wanted.enough)
+            found = yield wanted._replace(timeout_s=min(self._timeout_s, left_s))
             return found
         most_us = min(BACK_OFF_US << min(wanted.attempt, 10), BACK_OFF_US_MAX)
         yield Sleep(min(self._draws.within(0, most_us) / 1_000_000, left_s))
         return {}
-
-
-def _ask_each(
-    messages: Mapping[Any, Message], within_s: float
-) -> VirtualProcess[dict[Any, Message]]:
-    """Ask members or replicas; return the replies that arrived in time, by member or replica."""
-    asks = {one: Ask(one.address, message) for one, message in messages.items()}
-    replies: dict[Any, Message] = yield AskNodes(asks, within_s)
-    return replies
 
 
 # ------------------------------------------------------------------ worker processes
@@ -442,7 +420,7 @@ class SimulatedFetcher:
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
         for source in order.work.sources if isinstance(order.work, ReduceWork) else ():
             try:
-                yield AskNode(source.node, GetPiece(source.name, 0, 0), (Piece,))
+                yield Ask(source.node, GetPiece(source.name, 0, 0), (Piece,))
             except MapReduceError as error:
                 raise LostSource(source, error) from error
         return LocalInput()
@@ -787,9 +765,7 @@ class SimulatedPost:
             message = self._envelope(tuple(item for item, _ in batch.items))
             answers: Sequence[Answer | ClusterError]
             try:
-                reply = yield Ask(batch.peer, message)
-                if not isinstance(reply, Answers):
-                    raise refusal(Ask(batch.peer, message), reply)
+                reply = yield Ask(batch.peer, message, (Answers,))
                 answers = reply.answers
             except ClusterError as error:
                 answers = (error,) * len(batch.items)

@@ -14,7 +14,7 @@ own delay, so messages can overtake each other.
 generators that yield a request, and are sent the answer or thrown a ClusterError::
 
     Ask        ask one node; an error if it has ended or does not answer
-    AskNodes   ask several nodes at once; the replies that arrived in time, by key
+    AskAll     ask several nodes at once; the replies that arrived in time, by key
     Sleep      let time pass
 
 ``translated`` (``transport/__init__.py``) makes a process of the steps of a node's loops: other
@@ -29,17 +29,17 @@ import hashlib
 import heapq
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from random import Random
 from types import GeneratorType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport import Ask
+from map_reduce.transport.effects import Ask, AskAll, Sleep, refusal
 
 # ------------------------------------------------------------------ randomness
 
@@ -212,21 +212,7 @@ REQUESTED, REPLIED, TIMED_OUT, WRITTEN, ACTED = range(5)
 """Kinds of events in a trace."""
 
 
-class Sleep(NamedTuple):
-    """Continue after this many seconds."""
-
-    seconds: float
-
-
-class AskNodes(NamedTuple):
-    """``enough``: returns whether the replies so far suffice."""
-
-    asks: Mapping[Any, Ask]
-    timeout_s: float = TIMEOUT_S
-    enough: Callable[[dict[Any, Any]], bool] = lambda replies: False
-
-
-VirtualProcess = Generator[Ask | AskNodes | Sleep, Any, T]
+VirtualProcess = Generator[Ask | AskAll | Sleep, Any, T]
 Then = Callable[[Any, ClusterError | None], None]
 
 
@@ -283,7 +269,7 @@ class Meter(Protocol):
 class Question:
     """A request that a process waits for. ``replies``: those so far, of several nodes."""
 
-    __slots__ = ("enough", "host", "missing", "open", "peer", "process", "replies")
+    __slots__ = ("ask", "enough", "host", "missing", "open", "peer", "process", "replies")
 
     def __init__(self, host: Host, process: VirtualProcess[Any], peer: int) -> None:
         self.host = host
@@ -291,6 +277,7 @@ class Question:
         self.peer = peer
         self.open = True
         self.replies: dict[Any, Message] | None = None
+        self.ask: Ask | None = None
         self.missing: set[Any]
         self.enough: Callable[[dict[Any, Any]], bool]
 
@@ -374,16 +361,18 @@ class World(VirtualTime):
     def _ask(self, host: Host, process: VirtualProcess[Any], ask: Ask) -> None:
         number = self._number[ask.address]
         question = Question(host, process, number)
+        question.ask = ask
         self._await(question)
         self._send(question, number, ask.message, None)
 
-    def _ask_all(self, host: Host, process: VirtualProcess[Any], wanted: AskNodes) -> None:
+    def _ask_all(self, host: Host, process: VirtualProcess[Any], wanted: AskAll) -> None:
         question = Question(host, process, -1)
-        question.replies, question.missing = {}, set(wanted.asks)
+        question.replies, question.missing = {}, set(wanted.messages)
         question.enough = wanted.enough
-        for key, ask in wanted.asks.items():
-            self._send(question, self._number[ask.address], ask.message, key)
-        timeout_us = int(wanted.timeout_s * SECOND_US) if wanted.asks else 0
+        for peer, message in wanted.messages.items():
+            self._send(question, self._number[peer.address], message, peer)
+        timeout_s = TIMEOUT_S if wanted.timeout_s is None else wanted.timeout_s
+        timeout_us = int(timeout_s * SECOND_US) if wanted.messages else 0
         self.at(timeout_us, host, self._time_out, question)
 
     # -------------------------------------------------------------- messages
@@ -398,8 +387,8 @@ class World(VirtualTime):
         target, asker = self._hosts[number], question.host
         if target is None or not target.up:
             if target is None or not target.vanished:
-                refusal = NotListening(f"{self.addresses[number]} refuses connections")
-                self._reply(question, number, refusal, key)
+                error = NotListening(f"{self.addresses[number]} refuses connections")
+                self._reply(question, number, error, key)
             return
         if target.paused_until_us > self.now_us:
             wait_us = target.paused_until_us - self.now_us
@@ -457,11 +446,14 @@ class World(VirtualTime):
                 self.trace.note(self.now_us, REPLIED, question.host.number, len(replies))
                 self._go_on(question, replies)
 
-    def _go_on(self, question: Question, answer: object) -> None:
+    def _go_on(self, question: Question, answer: Any) -> None:
         question.open = False
         if self.trace.lines is not None and isinstance(answer, ClusterError):
             who = f"{self.name(question.host.number)} → {self.name(question.peer)}"
             self.trace.tell(self.now_us, f"{who}  no answer")
+        ask = question.ask
+        if ask is not None and not ask.accepts(answer) and not isinstance(answer, ClusterError):
+            answer = refusal(ask, answer)
         self.resume(question.host, question.process, answer)
 
     # -------------------------------------------------------------- silence
