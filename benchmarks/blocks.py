@@ -24,7 +24,8 @@ import signal
 import subprocess
 import time
 
-from map_reduce.blocks.anti_entropy import Arc, Inventory, answer_comparison, difference
+from map_reduce.blocks.anti_entropy import answer_comparison, difference
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.messages import BlockRef, CompareArc, Message
 from map_reduce.messages.identifiers import (

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import points
-from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
+from map_reduce.blocks.anti_entropy import difference
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_report import report_text
 from map_reduce.client.cluster.status import cluster_status

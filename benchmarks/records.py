@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.paxos import Birth, Record
+from map_reduce.records.record import Birth, Record
 from map_reduce.records.service import Records
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.discovery import credentials

@@ -39,11 +39,14 @@ from map_reduce.messages import (
 from map_reduce.messages.blocks import GetReplica, Replica, ReplicaIs
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, ReplicaEffect
+from map_reduce.records.paxos import Acceptor, Persist, Proposer, ReplicaEffect
+from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordCare
 from map_reduce.ring.lookup import lookup
 from map_reduce.server.node import answers_about_records
-from map_reduce.testing.simulator.node import JobService, SimulatedCluster, VirtualDriver
+from map_reduce.testing.simulator.cluster import SimulatedCluster
+from map_reduce.testing.simulator.driver import VirtualDriver
+from map_reduce.testing.simulator.node import JobService
 from map_reduce.testing.simulator.plan import Act, JobPlan
 from map_reduce.testing.simulator.world import (
     SECOND_US,

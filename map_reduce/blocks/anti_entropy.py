@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
-import itertools
-import operator
-from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import (
     ClusterError,
     ProtocolError,
@@ -28,84 +26,11 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import (
     DIGEST_BYTES,
-    RING_BITS,
-    RING_SIZE,
-    Identifier,
     Member,
-    blake2b,
-    distance,
     identifier_of,
-    in_arc,
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Ask, Procedure
-
-# ------------------------------------------------------------------ an arc's copies
-
-
-KEPT_S = 24 * 3600.0
-
-JOBS_MAX = 100_000
-"""Jobs remembered, the latest ones: about 20 MB."""
-
-
-class Deletions:
-    """The deletions that one node was told.
-
-    Args:
-        now_s: monotonic seconds.
-        jobs_max: how many jobs are remembered.
-    """
-
-    def __init__(self, now_s: Callable[[], float], jobs_max: int = JOBS_MAX) -> None:
-        self._now_s = now_s
-        self._jobs_max = jobs_max
-        self._jobs: dict[str, tuple[float, bool]] = {}  # in order of their first note
-
-    def note(self, ended: EndedJob, age_s: float = 0.0) -> bool:
-        """Remember a deletion that was told ``age_s`` seconds ago; return whether it is news."""
-        _, all_of_it = self._jobs.get(ended.job_id, (0.0, None))
-        self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_of_it))
-        self._forget_old()
-        return all_of_it is None or (ended.blocks and not all_of_it)
-
-    def of(self, name: str) -> EndedJob | None:
-        """The deletion that covers a block of this name, if any."""
-        noted_s, all_of_it = self._jobs.get(names.job_of(name), (0.0, None))
-        if all_of_it is None or self._now_s() - noted_s > KEPT_S:
-            return None
-        if not (all_of_it or names.is_only_for_running(name)):
-            return None
-        return EndedJob(names.job_of(name), all_of_it)
-
-    def is_over(self, job_id: str) -> bool:
-        """Whether this node was told that the job has ended."""
-        return self.of(names.functions(job_id)) is not None
-
-    def is_forgotten(self, job_id: str) -> bool:
-        """Whether this node was told that no client needs the job any more."""
-        return self.of(names.specification(job_id)) is not None
-
-    def refusal(self, ref: BlockRef, held: BlockRef | None, me: Member) -> No | None:
-        """The reason why ``me`` must not store a block, or None. ``held``: the block that it has
-        under this name."""
-        if self.of(ref.name) is not None:
-            return No(f"the job of block {ref.name} has ended, and its blocks were deleted")
-        if held not in (None, ref):
-            return No(f"{me} has different data under the name {ref.name}")
-        return None
-
-    def among(self, refs: Iterable[BlockRef]) -> tuple[EndedJob, ...]:
-        """The deletions that cover any of the blocks, each once."""
-        found = (self.of(ref.name) for ref in refs)
-        return tuple(dict.fromkeys(ended for ended in found if ended is not None))
-
-    def _forget_old(self) -> None:
-        while self._jobs:
-            job_id, (noted_s, _) = next(iter(self._jobs.items()))
-            if len(self._jobs) <= self._jobs_max and self._now_s() - noted_s <= KEPT_S:
-                return
-            del self._jobs[job_id]
 
 
 class Fetch(NamedTuple):
@@ -181,126 +106,6 @@ def _plan(
         sends += [Send(ref, peer) for ref in sources if ref.name not in there]
     fetches = tuple(Fetch(ref, tuple(peers)) for ref, peers in sources.items())
     return ArcPlan(tuple(tell), fetches, tuple(sends), problems)
-
-
-# ----------------------------------------------------------------------
-# The blocks that a member holds, by place on the ring::
-#
-#     ────●────────●──●──────────●───●●───▶   places: the SHA-1 of the names, in order
-#         a        b  c          d   ef       a digest of name, size and digest of each
-#              (                   ]          an arc: its digest is b xor c xor d
-#
-# Arcs can begin and end anywhere, so they can follow the ring. The exclusive or detects accidental
-# differences, not lies. That is enough: every block that arrives is checked by its own digest.
-
-
-class Arc(NamedTuple):
-    """The places after ``after`` up to and including ``upto``; all places if they are equal."""
-
-    after: Identifier
-    upto: Identifier
-
-    @classmethod
-    def read(cls, after: bytes, upto: bytes) -> Arc | None:
-        """Read the ends of an arc from a message; None if they are no identifiers."""
-        if len(after) != len(upto) or len(upto) != RING_BITS // 8:
-            return None
-        return cls(*(Identifier(int.from_bytes(end, "big")) for end in (after, upto)))
-
-    def __contains__(self, place: object) -> bool:
-        return isinstance(place, int) and in_arc(self.after, Identifier(place), self.upto)
-
-    @property
-    def size(self) -> int:
-        return distance(self.after, self.upto) or RING_SIZE
-
-    def parts(self, count: int) -> tuple[Arc, ...]:
-        """Cut the arc into ``count`` neighbours of about one size; fewer if it has fewer places."""
-        count = min(count, self.size)
-        cuts = [
-            Identifier((self.after + self.size * number // count) % RING_SIZE)
-            for number in range(count + 1)
-        ]
-        return tuple(itertools.starmap(Arc, itertools.pairwise(cuts)))
-
-
-class Inventory:
-    """A member's complete blocks, without map outputs, which have no copies.
-
-    Not thread-safe: the owner holds one lock around each use and each step of a procedure that
-    reads it. It can change between two steps.
-    """
-
-    def __init__(self, refs: Iterable[BlockRef] = ()) -> None:
-        self._refs: dict[Identifier, BlockRef] = {}
-        for ref in refs:
-            if names.is_replicated(ref.name):
-                self._refs[identifier_of(ref.name)] = ref
-        self._digests = {place: _digest(ref) for place, ref in self._refs.items()}
-        self._places = sorted(self._refs)
-
-    def __len__(self) -> int:
-        return len(self._places)
-
-    def set(self, name: str, ref: BlockRef | None) -> None:
-        """Note the block that is held under a name; None if there is none."""
-        if not names.is_replicated(name):
-            return
-        place = identifier_of(name)
-        if ref is None:
-            if place in self._refs:
-                del self._refs[place], self._digests[place]
-                del self._places[bisect_left(self._places, place)]
-            return
-        if place not in self._refs:
-            insort(self._places, place)
-        self._refs[place] = ref
-        self._digests[place] = _digest(ref)
-
-    def named(self, name: str) -> BlockRef | None:
-        return self._refs.get(identifier_of(name))
-
-    def count(self, arc: Arc) -> int:
-        return sum(end - start for start, end in self._spans(arc))
-
-    def digest(self, arc: Arc) -> bytes:
-        """The digest of all blocks in the arc; zeros if there are none."""
-        digests = map(self._digests.__getitem__, self._in(arc))
-        return functools.reduce(operator.xor, digests, 0).to_bytes(DIGEST_BYTES, "big")
-
-    def refs(self, arc: Arc) -> tuple[BlockRef, ...]:
-        """The blocks in the arc, clockwise."""
-        return tuple(map(self._refs.__getitem__, self._in(arc)))
-
-    def clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
-        """All blocks with their places, beginning after ``start``."""
-        return [(place, self._refs[place]) for place in self._in(Arc(start, start))]
-
-    def _in(self, arc: Arc) -> Iterator[Identifier]:
-        """The places of the blocks in the arc, clockwise."""
-        spans = self._spans(arc)
-        return itertools.chain.from_iterable(self._places[start:end] for start, end in spans)
-
-    def _spans(self, arc: Arc) -> tuple[tuple[int, int], ...]:
-        """The one or two ranges of indices that the arc covers."""
-        start, end = (bisect_right(self._places, place) for place in arc)
-        if arc.after < arc.upto:
-            return ((start, end),)
-        return ((start, len(self._places)), (0, end))
-
-
-def _digest(ref: BlockRef) -> int:
-    text = f"{ref.name}\0{ref.size_bytes}\0".encode() + ref.digest
-    return int.from_bytes(blake2b(text, digest_size=DIGEST_BYTES).digest(), "big")
-
-
-# ----------------------------------------------------------------------
-# Finding the differences between two members in an arc, by digests.
-#
-# The asker sends an arc and its digest there. The other member answers that its own is equal; or
-# lists its blocks, if they are few; or cuts the arc into parts and returns the digest of each, and
-# the asker continues with the parts that differ. If one of n blocks differs, that takes about
-# log(n) / log(256) requests; if one side has nothing, about one for each hundred blocks.
 
 
 LISTED_MAX = 256

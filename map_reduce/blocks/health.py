@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
+from map_reduce.blocks.anti_entropy import difference
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import (
     ClusterError,
     Refused,
@@ -25,9 +26,6 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Ask, Procedure
-
-# ------------------------------------------------------------------ from outside the ring
-
 
 ARCS_MAX = 256
 """Arcs in one request: about 12 kB."""

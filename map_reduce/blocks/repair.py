@@ -20,21 +20,24 @@ from typing import Any, Protocol
 
 import msgspec
 
-from map_reduce.blocks.anti_entropy import JOBS_MAX, Inventory
-from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
-from map_reduce.blocks.store import BlockStore, DiskRoom, EndedJobs
-from map_reduce.blocks.transfer import (
+from map_reduce.blocks.deletions import JOBS_MAX
+from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.effects import (
     Allow,
     BlockProcedure,
     Discard,
     End,
     Keep,
     Load,
-    T,
     TransferEffect,
     UseDisk,
     Verify,
 )
+from map_reduce.blocks.ended_jobs import EndedJobs
+from map_reduce.blocks.inventory import Inventory
+from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
+from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.transfer import T
 from map_reduce.errors import BlockMissingError, Refused, Unreachable
 from map_reduce.messages import (
     BULK,
@@ -150,8 +153,6 @@ class Repair:
             self._keeper.ended(job, age_s)
         self.bytes_moved = 0
 
-    # ------------------------------------------------------------------ for handlers
-
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         with self._inventory:
             return self._keeper.handle(message)
@@ -184,8 +185,6 @@ class Repair:
         """How many of this node's own blocks lacked a copy at the last look."""
         return self._keeper.short
 
-    # ------------------------------------------------------------------ the thread
-
     def step(self) -> None:
         """Run one step. Only one thread calls this."""
         perform(self.steps(), self._carry_out)
@@ -207,8 +206,6 @@ class Repair:
                 return call()
             case Sleep(seconds):
                 return self._stop.wait(seconds)
-
-    # ------------------------------------------------------------------ the steps
 
     def steps(self) -> RepairSteps[KeeperReport]:
         report = yield from self._granting(self._keeper.step())
@@ -303,10 +300,6 @@ class Repair:
             raise Unreachable("this node is stopping")
 
 
-# ----------------------------------------------------------------------
-# A limit on how fast bytes are moved.
-
-
 class RateLimit:
     """At most ``bytes_per_s_max`` on average; unused time is lost.
 
@@ -324,10 +317,6 @@ class RateLimit:
         begin_s = max(now_s, self._free_at_s)
         self._free_at_s = begin_s + size_bytes / self._bytes_per_s_max
         return begin_s - now_s
-
-
-# ----------------------------------------------------------------------
-# The inventory of a store that changes in the meantime.
 
 
 class LiveInventory:

@@ -12,35 +12,20 @@ carried out. Only one step or hand-over runs at a time.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import NamedTuple
 
-from map_reduce.blocks.anti_entropy import (
-    JOBS_MAX,
-    Arc,
-    ArcPlan,
-    Deletions,
-    Inventory,
-    Send,
-    answer_comparison,
-    plan_arc,
-)
+from map_reduce.blocks.anti_entropy import ArcPlan, Send, answer_comparison, plan_arc
+from map_reduce.blocks.deletions import JOBS_MAX, Deletions
+from map_reduce.blocks.effects import Allow, BlockProcedure, Discard, End, TransferEffect, Verify
+from map_reduce.blocks.handoff import MovePlan, answer_missing, missing_at, plan_leave, plan_strays
 from map_reduce.blocks.health import answer_summaries
-from map_reduce.blocks.transfer import (
-    Allow,
-    BlockProcedure,
-    Discard,
-    End,
-    T,
-    TransferEffect,
-    Verify,
-    fetch,
-    request,
-    send,
-)
-from map_reduce.errors import BlockMissingError, ClusterError, ProtocolError, Refused, Unreachable
+from map_reduce.blocks.inventory import Arc, Inventory
+from map_reduce.blocks.repair_schedule import LookTimes, RingPlace
+from map_reduce.blocks.scrubbing import ROUND_S, Checks
+from map_reduce.blocks.transfer import T, fetch, request, send
+from map_reduce.errors import BlockMissingError, ClusterError, Refused, Unreachable
 from map_reduce.messages import (
     BlockRef,
     CompareArc,
@@ -48,367 +33,15 @@ from map_reduce.messages import (
     Done,
     EndedJob,
     EndJob,
-    FindSuccessor,
     GetArcs,
     Message,
-    MissingBlocks,
     No,
-    Route,
     WhichMissing,
-    identifier_bytes,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of, in_arc
-from map_reduce.ring.lookup import lookup, replica_group
-from map_reduce.transport import Ask, Procedure, translated
+from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of
+from map_reduce.ring.lookup import lookup
+from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import Sleep
-
-# ----------------------------------------------------------------------
-# Find blocks that a member holds outside their replica group, and hand over blocks on leaving.
-#
-# For every arc of which it holds blocks, the member asks the arc's owner for its successors,
-# because the owner knows the group best. Then it asks the members of the group which of the
-# blocks they lack::
-#
-#     strays    the owner lacks it           send it there; the owner gives it to its group
-#               another member lacks it      the owner sends it; keep it until then
-#               all of a full group have it  delete it
-#
-#     leaving   the group is the first members that answer, without this one; each is sent the
-#               blocks that it lacks, those with the fewest other copies first
-#
-# A group confirms nothing if it is not full, because its owner's list is incomplete, or if one of
-# its members does not answer.
-#
-# While members disagree about the ring, two members can each rely on the other's copy, and with a
-# few more of them, no copy would be left. So a member first marks the blocks that it wants to
-# delete as *surplus*, and only then asks. A member that is asked reports its own marked blocks,
-# and they count as missing. Of all members that ever deleted a copy of a block, let Z be the one
-# that marked it last. The group that confirmed the block to Z answered after that, and none of
-# its members had marked the block; nor did any mark it later, since Z was the last. So Z's whole
-# group still has it: **no surplus copy is deleted unless as many others remain as a full group
-# has**, even if members disagree about the ring. (These are Dekker's flags, with members as
-# processes.)
-
-
-ASKED_MAX = 256
-"""Blocks in one request: about 30 kB."""
-
-
-class Missing(NamedTuple):
-    """A member's answer about some blocks.
-
-    Attributes:
-        refs: blocks that it lacks and would take.
-        different: blocks that it cannot take, because it has other bytes under their name.
-        surplus: blocks that it has, and may delete.
-        ended: jobs of these blocks that it knows as deleted.
-    """
-
-    refs: frozenset[BlockRef]
-    different: frozenset[BlockRef]
-    surplus: frozenset[BlockRef]
-    ended: tuple[EndedJob, ...]
-
-    @property
-    def uncounted(self) -> frozenset[BlockRef]:
-        """The blocks of which the member has no lasting copy."""
-        return self.refs | self.different | self.surplus
-
-
-class MovePlan(NamedTuple):
-    """The steps to take with blocks that belong elsewhere, or before leaving.
-
-    Attributes:
-        ended: deleted jobs of which blocks are here: delete these blocks, too.
-        sends: blocks to offer to others, most urgent first.
-        problems: why work remains after this plan; empty means that none does.
-        discards: blocks that this member need not keep.
-        waiting_helps: before leaving, whether any member said what it lacks, or none was known that
-            could be asked, which passes when the ring has settled.
-    """
-
-    ended: tuple[EndedJob, ...] = ()
-    sends: tuple[Send, ...] = ()
-    problems: tuple[str, ...] = ()
-    discards: tuple[BlockRef, ...] = ()
-    waiting_helps: bool = False
-
-
-class _Holding(NamedTuple):
-    """The blocks that this member holds of one arc, and the arc's owner with its successors."""
-
-    refs: tuple[BlockRef, ...]
-    line: tuple[Member, ...]
-
-
-def answer_missing(
-    inventory: Inventory, deletions: Deletions, surplus: Collection[str], message: WhichMissing
-) -> MissingBlocks:
-    """A member's immediate answer to WhichMissing. Deleted blocks do not count as missing.
-
-    Args:
-        surplus: names of the blocks that it has marked.
-    """
-    missing, different, marked = [], [], []
-    for number, ref in enumerate(message.refs):
-        held = inventory.named(ref.name)
-        if held is not None and held != ref:
-            different.append(number)
-        elif held is None and deletions.of(ref.name) is None:
-            missing.append(number)
-        elif held is not None and ref.name in surplus:
-            marked.append(number)
-    ended = deletions.among(message.refs)
-    return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
-
-
-def missing_at(peer: Member, refs: Sequence[BlockRef]) -> Procedure[Missing]:
-    """The blocks of ``refs`` that the peer lacks.
-
-    Raises:
-        ClusterError: the peer does not answer, or refuses.
-    """
-    missing: set[BlockRef] = set()
-    different: set[BlockRef] = set()
-    surplus: set[BlockRef] = set()
-    ended: dict[EndedJob, None] = {}
-    for first in range(0, len(refs), ASKED_MAX):
-        batch = refs[first : first + ASKED_MAX]
-        reply: Message = yield Ask(peer, WhichMissing(tuple(batch)))
-        if not isinstance(reply, MissingBlocks):
-            raise Refused(f"{peer} did not say which blocks it has: {reply}")
-        numbers = (*reply.missing, *reply.different, *reply.surplus)
-        if any(not 0 <= number < len(batch) for number in numbers):
-            raise ProtocolError(f"{peer} answered about blocks that it was not asked for")
-        missing.update(batch[number] for number in reply.missing)
-        different.update(batch[number] for number in reply.different)
-        surplus.update(batch[number] for number in reply.surplus)
-        ended.update(dict.fromkeys(reply.ended))
-    return Missing(frozenset(missing), frozenset(different), frozenset(surplus), tuple(ended))
-
-
-def plan_strays(
-    me: Member,
-    inventory: Inventory,
-    deletions: Deletions,
-    surplus: set[str],
-    *,
-    replicas: int,
-) -> Procedure[MovePlan]:
-    """The plan for blocks that are here but belong elsewhere, or nowhere.
-
-    Args:
-        surplus: names of the blocks that this member has marked, as it reports them to others. At
-            the end, it contains the plan's discards, and must do so until they are deleted.
-    """
-    everything = inventory.refs(Arc(me.identifier, me.identifier))
-    ended = dict.fromkeys(deletions.among(everything))  # blocks that arrived after their job's end
-    discards: list[BlockRef] = []
-    sends: list[Send] = []
-    problems: list[str] = []
-    for refs, line in (yield from _holdings(me, inventory, problems)):
-        group = replica_group(line, replicas)
-        if me in group:
-            continue
-        confirmed = set(refs) if len(group) == replicas else set()
-        surplus.update(ref.name for ref in confirmed)
-        for peer in group:
-            try:
-                missing = yield from missing_at(peer, refs)
-            except ClusterError as error:
-                problems.append(str(error))
-                confirmed.clear()
-                continue
-            ended.update(dict.fromkeys(missing.ended))
-            confirmed -= missing.uncounted
-            if peer == group[0]:
-                sends += [Send(ref, peer) for ref in refs if ref in missing.refs]
-        discards += [ref for ref in refs if ref in confirmed]
-        surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
-        if len(confirmed) < len(refs):
-            kept = len(refs) - len(confirmed)
-            problems.append(
-                f"{kept} blocks stay on this node until all nodes of their group have them"
-            )
-    return MovePlan(tuple(ended), tuple(sends), tuple(problems), tuple(discards))
-
-
-def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[MovePlan]:
-    """The blocks to send before leaving, so that no copy will be missing."""
-    ended: dict[EndedJob, None] = {}
-    anybody = False
-    ranked: list[tuple[int, Send]] = []
-    problems: list[str] = []
-    for refs, line in (yield from _holdings(me, inventory, problems)):
-        holders = dict.fromkeys(refs, 0)
-        lacking: list[Send] = []
-        answered = 0
-        others = [member for member in line if member != me]
-        if not others:
-            anybody = True
-            problems.append(f"no other node is known that could store {len(refs)} blocks")
-        for peer in replica_group(others, len(line)):
-            if answered == replicas:
-                break
-            try:
-                missing = yield from missing_at(peer, refs)
-            except ClusterError as error:
-                problems.append(str(error))
-                continue
-            answered += 1
-            anybody = True
-            ended.update(dict.fromkeys(missing.ended))
-            lacking += [Send(ref, peer) for ref in refs if ref in missing.refs]
-            for ref in refs:
-                holders[ref] += ref not in missing.uncounted
-        ranked += [(holders[send.ref], send) for send in lacking]
-    ranked.sort(key=lambda each: each[0])
-    sends = tuple(send for _, send in ranked)
-    return MovePlan(tuple(ended), sends, tuple(problems), waiting_helps=anybody)
-
-
-def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:
-    """The blocks of ``inventory`` by arc, clockwise; errors are added to ``problems``."""
-    found = []
-    waiting = deque(inventory.clockwise(me.identifier))
-    while waiting:
-        place = waiting[0][0]
-        try:
-            owner = (yield from lookup(place, [me]))[0]
-        except ClusterError as error:
-            problems.append(str(error))
-            break  # a member that cannot find one owner will not find the next
-        line: tuple[Member, ...] = ()
-        try:
-            route = yield Ask(owner, FindSuccessor(identifier_bytes(place)))
-        except ClusterError as error:
-            problems.append(str(error))
-        else:
-            if isinstance(route, Route) and route.owns and route.members[:1] == (owner,):
-                line = route.members
-            else:
-                problems.append(f"{owner} has not finished joining the ring")
-        refs = [waiting.popleft()[1]]
-        while waiting and in_arc(place, waiting[0][0], owner.identifier):
-            refs.append(waiting.popleft()[1])
-        if line:
-            found.append(_Holding(tuple(refs), line))
-    return found
-
-
-# ----------------------------------------------------------------------
-# The time of a member's next look at its blocks.
-#
-# neighbours changed   once they have been the same for ``settle_s``
-# work was done        after ``settle_s`` again, because there may be more
-# a member was silent  after ``settle_s``, twice that, four times …
-# nothing              after ``interval_s``, and never later than that
-
-
-UNSETTLED_MAX = 10
-"""After this many times ``settle_s``, a look no longer waits for neighbours to settle."""
-
-RingPlace = tuple[Member | None, tuple[Member, ...]]
-"""A member's predecessor and successors."""
-
-
-class LookTimes:
-    """The time of the next look.
-
-    Args:
-        settle_s: how long the neighbours must have been the same.
-        interval_s: between two looks while nothing happens.
-        place: the member's current place in the ring.
-    """
-
-    def __init__(self, settle_s: float, interval_s: float, place: RingPlace, now_s: float) -> None:
-        self._settle_s = settle_s
-        self._interval_s = interval_s
-        self._seen = place
-        self._changed_s = now_s
-        self._restless_since_s = now_s  # the first of a series of changes, or the last look
-        self._next_s = now_s + settle_s
-        self._failures = 0
-
-    def soon(self, now_s: float) -> None:
-        """Look again as soon as the current changes have settled."""
-        self._next_s = min(self._next_s, now_s + self._settle_s)
-
-    def due(self, place: RingPlace, now_s: float) -> bool:
-        """Whether to look now. The next look is after the interval, unless it is set earlier."""
-        if place != self._seen:
-            if now_s - self._changed_s > self._settle_s:
-                self._restless_since_s = now_s
-            self._changed_s = now_s
-            self._seen = place
-            latest_s = self._restless_since_s + UNSETTLED_MAX * self._settle_s
-            self._next_s = min(now_s + self._settle_s, max(now_s, latest_s))
-        if now_s < self._next_s:
-            return False
-        self._next_s = now_s + self._interval_s
-        self._restless_since_s = now_s
-        return True
-
-    def ended(self, *, busy: bool, failed: bool, now_s: float) -> None:
-        """A look has ended: ``busy`` if it found work, ``failed`` if work is left."""
-        self._failures = self._failures + 1 if failed else 0
-        if failed:
-            wait_s = self._settle_s * 2.0 ** min(self._failures, 20)
-        else:
-            wait_s = self._settle_s if busy else self._interval_s
-        self._next_s = min(self._next_s, now_s + min(wait_s, self._interval_s))
-
-
-# ----------------------------------------------------------------------
-# The order in which blocks are checked against their digests.
-#
-# Damaged blocks that a reader reported or that no member accepts come first. Then come the blocks
-# that a lasting folder held when the node started, and then every block once per round: disks lose
-# bits silently, and no reader notices the damage of a copy that is never read.
-
-
-ROUND_S = 7 * 24 * 3600.0
-"""From the end of one round over all blocks to the start of the next."""
-
-SUSPECTS_MAX = 10_000
-"""Damaged blocks that wait to be checked; readers will report any others again."""
-
-
-class Checks:
-    """The names of the blocks to check.
-
-    Args:
-        names: of the blocks that are here at the start.
-        now_s: the time.
-    """
-
-    def __init__(self, names: Iterable[str], now_s: float, round_s: float = ROUND_S) -> None:
-        self._unchecked = deque(names)
-        self._suspects: dict[str, None] = {}
-        self._round_s = round_s
-        self._next_round_s = now_s + round_s
-
-    def suspect(self, name: str) -> None:
-        if len(self._suspects) < SUSPECTS_MAX:
-            self._suspects[name] = None
-
-    def next(self, everything: Callable[[], Iterable[str]], now_s: float) -> str | None:
-        """The next block to check, if any; ``everything`` names the blocks of a new round."""
-        if self._suspects:
-            name = next(iter(self._suspects))
-            del self._suspects[name]
-            return name
-        if self._unchecked:
-            self._next_round_s = now_s + self._round_s
-            return self._unchecked.popleft()
-        if now_s >= self._next_round_s:
-            self._next_round_s = now_s + self._round_s
-            self._unchecked.extend(everything())
-            return self._unchecked.popleft() if self._unchecked else None
-        return None
-
-
-# ----------------------------------------------------------------------
 
 CHECK_S = 0.5
 """How long one step checks blocks before it does other work."""
@@ -482,8 +115,6 @@ class BlockKeeper:
         self.short = 0
         """Blocks in this member's arc for which the last look found a copy missing."""
 
-    # -------------------------------------------------------------- answers
-
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         if isinstance(message, DamagedBlock):
             self._checks.suspect(message.ref.name)
@@ -510,8 +141,6 @@ class BlockKeeper:
         """Let no block of a job come back that ended ``age_s`` seconds ago; whether that is
         news."""
         return self.deletions.note(job, age_s)
-
-    # -------------------------------------------------------------- regular work
 
     def step(self) -> BlockProcedure[KeeperReport]:
         """Check some blocks, and look if it is time."""
@@ -612,8 +241,6 @@ class BlockKeeper:
                 self._checks.suspect(ref.name)  # perhaps this node's copy is damaged
                 raise
 
-    # -------------------------------------------------------------- damage
-
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
         until_s = self._now_s() + CHECK_S
         mended: list[str] = []
@@ -650,8 +277,6 @@ class BlockKeeper:
         except ClusterError as error:
             return str(error)
         return None
-
-    # -------------------------------------------------------------- leaving
 
     def hand_over(self, seconds_max: float) -> BlockProcedure[tuple[str, ...]]:
         """Give this member's blocks to the next members of their groups; return why any are left.

@@ -15,21 +15,18 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import (
+from map_reduce.blocks.effects import (
     Adopt,
     Allow,
     BlockProcedure,
     Keep,
     KeptFirst,
     Load,
-    T,
     TakeOwn,
     TransferEffect,
-    read,
-    read_own,
-    store,
 )
+from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.transfer import T, read, read_own, store
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unreachable
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
@@ -286,13 +283,6 @@ class _File:
 
 _Here = _Memory | _File
 """The source or target of a block's bytes."""
-
-
-# ----------------------------------------------------------------------
-# Choosing nodes for the results of a node's workers.
-#
-# A node considers the members that it knows, and the bytes that it has stored on each itself. It
-# ignores what others store: each node balances its own blocks, so the total is balanced, too.
 
 
 class Placing:

@@ -34,16 +34,14 @@ The result can be slightly out of date, since blocks come and go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
 
-import msgspec
-
+from map_reduce.blocks.effects import Adopt, Allow, BlockProcedure, Keep, KeptFirst, Load, TakeOwn
 from map_reduce.errors import (
     BlockCorruptError,
     BlockMissingError,
     ClusterError,
-    ProtocolError,
     Refused,
     Unreachable,
 )
@@ -51,7 +49,6 @@ from map_reduce.messages import (
     BlockRef,
     DamagedBlock,
     Done,
-    EndedJob,
     GetPiece,
     NoBlock,
     Piece,
@@ -66,108 +63,7 @@ from map_reduce.messages.identifiers import (
     new_digest,
 )
 from map_reduce.ring.lookup import majority, replica_group
-from map_reduce.transport.effects import Ask, Sleep, refusal
-
-T = TypeVar("T")
-
-
-# ----------------------------------------------------------------------
-# The effects of a block procedure, besides messages to peers.
-#
-# A driver carries out one effect at a time, returns its answer or raises the documented error, and
-# holds no lock meanwhile. "Here" is the place whose bytes it moves: a node's store, or a client's
-# memory or file.
-
-
-class Load(msgspec.Struct, frozen=True):
-    """Read a piece of a block that is here: ``length_bytes``, or the rest of the block. -> bytes
-
-    Raises:
-        BlockMissingError: the block is no longer here, or cannot be read.
-    """
-
-    ref: BlockRef
-    offset: int
-    length_bytes: int
-
-
-class Keep(msgspec.Struct, frozen=True):
-    """Store a piece here. -> bool: whether the block is complete and safe.
-
-    Raises:
-        BlockCorruptError: all bytes came and do not match the digest; none are kept.
-        Refused: there is no room.
-    """
-
-    ref: BlockRef
-    offset: int
-    data: bytes
-
-
-class TakeOwn(msgspec.Struct, frozen=True):
-    """Use the copy in this node's own store, if there is an undamaged one. -> bool
-
-    Raises:
-        BlockCorruptError: the copy is damaged.
-    """
-
-    ref: BlockRef
-
-
-class Adopt(msgspec.Struct, frozen=True):
-    """Move the bytes that are here into this node's own store as a whole block. -> None"""
-
-    ref: BlockRef
-
-
-class Verify(msgspec.Struct, frozen=True):
-    """Check a block here against its digest. -> BlockRef | None: the expected block if it was
-    damaged, and is now set aside."""
-
-    name: str
-
-
-class Discard(msgspec.Struct, frozen=True):
-    """Delete a block here. -> None"""
-
-    ref: BlockRef
-
-
-class End(msgspec.Struct, frozen=True):
-    """Stop a job here, and delete its blocks. -> None"""
-
-    job: EndedJob
-
-
-class KeptFirst(msgspec.Struct, frozen=True):
-    """Note that a member is the first one that keeps the block. -> None"""
-
-    ref: BlockRef
-    member: Member
-
-
-class Allow(msgspec.Struct, frozen=True):
-    """Wait until ``size_bytes`` bytes may be moved. -> None
-
-    Raises:
-        Unreachable: no more bytes may be moved.
-    """
-
-    size_bytes: int
-
-
-class UseDisk(NamedTuple):
-    """Returns the result of the call, which reads or writes blocks. Raises MapReduceError."""
-
-    call: Callable[[], Any]
-
-
-TransferEffect = (
-    Ask | Load | Keep | TakeOwn | Adopt | Verify | Discard | End | KeptFirst | Allow | Sleep
-)
-
-BlockProcedure = Generator[TransferEffect, Any, T]
-"""A Procedure (``transport/__init__.py``) with these effects."""
+from map_reduce.transport.effects import Ask, refusal
 
 
 def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
@@ -181,51 +77,6 @@ def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
     if isinstance(reply, kinds):
         return reply
     raise refusal(ask, reply)
-
-
-# ----------------------------------------------------------------------
-# The parts of a block that have arrived.
-
-
-RANGES_MAX = 1024
-"""Pieces come almost in order: a sender with more gaps wants to fill up the memory."""
-
-
-class Pieces:
-    """The set of received ranges of ``size_bytes`` bytes, kept merged and ordered."""
-
-    def __init__(self, size_bytes: int) -> None:
-        self._size_bytes = size_bytes
-        self._ranges: list[tuple[int, int]] = []
-
-    def add(self, offset: int, length_bytes: int) -> None:
-        """Note a piece.
-
-        Raises:
-            ProtocolError: the piece is not inside the block, or there are too many gaps between
-                pieces.
-        """
-        start, end = offset, offset + length_bytes
-        if start < 0 or end > self._size_bytes:
-            raise ProtocolError(
-                f"a piece at {start}…{end} does not fit a block of {self._size_bytes} bytes"
-            )
-        if len(self._ranges) >= RANGES_MAX and start != self._ranges[-1][1]:
-            raise ProtocolError(f"pieces with more than {RANGES_MAX} gaps between them")
-        apart = []
-        for low, high in self._ranges:
-            if high < start or low > end:
-                apart.append((low, high))
-            else:
-                start, end = min(start, low), max(end, high)
-        self._ranges = sorted([*apart, (start, end)])
-
-    @property
-    def complete(self) -> bool:
-        return self._ranges == [(0, self._size_bytes)]
-
-
-# ----------------------------------------------------------------------
 
 
 class NoRoomHere(Refused):
@@ -346,14 +197,6 @@ def tell_of_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
         return
 
 
-# ----------------------------------------------------------------------
-# Reading a block: from the first member of its line that sends the right bytes.
-#
-# The line is all members that the owner names. Behind the replica group are members that were in it
-# until others joined, and still have the blocks that the joiners lack. The reader checks the digest
-# itself, so it trusts no member, and reports damaged copies to their holders.
-
-
 def read_own(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
     """Whether this node's own store had the block, which costs no message."""
     try:
@@ -374,18 +217,6 @@ def read(
     """
     sources = replica_group(line, len(line))
     yield from fetch(ref, sources, set(), piece_bytes=piece_bytes, stores=False)
-
-
-# ----------------------------------------------------------------------
-# Storing a block: it is acknowledged once a majority of its replica group keeps it.
-#
-#     the line of the name:  owner  2nd  3rd  4th  5th │ 6th …
-#                              ✓     ✗    ✓    ✓    ✗  │          3 of 5: acknowledged
-#
-# All members of the group are tried, one after another. A member answers once it has checked the
-# digest and has the block on its disk. Repair brings the block to the others. So one copy of an
-# acknowledged block survives the loss of any two nodes. A block that was not acknowledged can still
-# be on a few nodes, and repair can spread it, so its name must not be used for other bytes.
 
 
 class Stored(NamedTuple):

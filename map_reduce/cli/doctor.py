@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.store import DiskRoom
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.cli.status import LITTLE_SAFETY
 from map_reduce.client.cluster.ring_report import STATUSES, RingReport, findings_of, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError

@@ -72,7 +72,8 @@ from map_reduce.messages import (
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
-from map_reduce.records.paxos import Birth, Record, may_become_quorum
+from map_reduce.records.quorums import may_become_quorum
+from map_reduce.records.record import Birth, Record
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access, Hearing
 from map_reduce.shipping.functions import pickle_functions

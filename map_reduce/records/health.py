@@ -18,9 +18,6 @@ from map_reduce.records.paxos import Held
 from map_reduce.ring.lookup import majority
 from map_reduce.transport import Ask, Procedure
 
-# ------------------------------------------------------------------ from outside the ring
-
-
 LINES_MAX = 200
 """Records in one answer: about 60 kB."""
 

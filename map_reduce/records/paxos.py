@@ -79,15 +79,13 @@ or the error. In a node, :func:`grant` answers; in the simulators, a simulated n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
-from functools import cached_property
+from collections.abc import Callable, Collection, Generator, Iterable
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from map_reduce.errors import ProtocolError, Refused, Undecided, Unreachable
+from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import Message, No
-from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.blocks import (
     NO_BALLOT,
     AcceptRecord,
@@ -102,80 +100,13 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Address, Member, sha256
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import NamesByJob
+from map_reduce.records.quorums import is_quorum, may_become_quorum, members_of
+from map_reduce.records.record import Record
 from map_reduce.transport.effects import AskAll
 
 T = TypeVar("T")
-
-
-class Record(NamedTuple):
-    """A record's name and its first members: enough to find the current members."""
-
-    name: str
-    members: Config
-    first: Member | None = None  # see Birth
-
-    @property
-    def at_birth(self) -> RecordState:
-        return RecordState(None, (self.members,), 0, 0, (), born=self.members)
-
-    @property
-    def buried(self) -> RecordState:
-        """The state of a record that was deleted so long ago that only its name is remembered."""
-        return msgspec.structs.replace(self.at_birth, deleted=True)
-
-
-class Birth(msgspec.Struct, frozen=True, array_like=True, dict=True):
-    """A birth certificate: a digest of the job, a random number, the first members."""
-
-    about: bytes  # a digest of the job's specification
-    nonce: bytes  # at least 16 random bytes, drawn by the client
-    members: Config
-    first: Member | None = None  # a process that can write first without asking for promises
-
-    @cached_property
-    def name(self) -> str:
-        """The job's id: SHA-256 of the certificate, in hexadecimal."""
-        return sha256(self.encode()).hexdigest()
-
-    def record(self, label: str = "") -> Record:
-        """One of the job's records; all of them start with the same members."""
-        if label:
-            return Record(f"{self.name}/{label}", self.members)
-        return Record(self.name, self.members, self.first)
-
-    def encode(self) -> bytes:
-        if self.first is None:  # as in data folders of version 0.1.0: the name is a hash of this
-            return msgspec.msgpack.encode((self.about, self.nonce, self.members))
-        return msgspec.msgpack.encode(self)
-
-    @classmethod
-    def decode(cls, data: bytes, name: str) -> Birth:
-        """The certificate of ``name``, from bytes of any origin.
-
-        Raises:
-            ProtocolError: the bytes are not that certificate.
-        """
-        try:
-            birth = msgpack_decoder(cls).decode(data)
-        except NOT_DECODABLE as error:
-            raise ProtocolError(
-                f"the birth certificate of {name} cannot be read: {error}"
-            ) from error
-        if birth.name != name:
-            raise ProtocolError(
-                f"the birth certificate that was sent for {name} belongs to another record"
-            )
-        members = birth.members
-        if not members or len(set(members)) != len(members):
-            raise ProtocolError(
-                f"the birth certificate of {name} names no member, or names one twice"
-            )
-        return birth
-
-
-# ------------------------------------------------------------------ replicas
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
@@ -287,24 +218,6 @@ class Acceptor:
         return self._put(new)
 
 
-# ----------------------------------------------------------------------
-# Quorums: a majority of *each* configuration, not of all replicas taken together.
-
-
-def is_quorum(agreeing: Collection[Replica], configs: Iterable[Config]) -> bool:
-    """Whether the replicas are a majority of every configuration."""
-    return all(
-        2 * sum(replica in agreeing for replica in config) > len(config) for config in configs
-    )
-
-
-def may_become_quorum(refusing: Collection[Replica], configs: Iterable[Config]) -> bool:
-    """Whether the replicas that have not refused can still be a quorum."""
-    return all(
-        2 * sum(replica not in refusing for replica in config) > len(config) for config in configs
-    )
-
-
 def home_of(identity: int, all_held: Iterable[Held]) -> Address | None:
     """The address under which records know a replica, if it holds any.
 
@@ -320,34 +233,6 @@ def home_of(identity: int, all_held: Iterable[Held]) -> Address | None:
         if member.identity == identity
     )
     return named.most_common(1)[0][0] if named else None
-
-
-def members_of(configs: Iterable[Config]) -> tuple[Replica, ...]:
-    """All replicas of the configurations, each once, in order of appearance."""
-    configs = tuple(configs)
-    if len(configs) == 1:
-        return configs[0]  # which has no duplicates
-    return tuple(dict.fromkeys(replica for config in configs for replica in config))
-
-
-def next_config(
-    current: Config, gone: Collection[Replica], candidates: Sequence[Replica], size: int
-) -> Config:
-    """The members that should replace ``current``; ``current`` itself if no change is needed.
-
-    Members that are not gone stay, in their order. Candidates, such as the live replicas from the
-    record's place on the ring on, fill up to ``size``. If there are too few, gone members stay too:
-    a smaller record would lose its majority more easily.
-    """
-    staying = [replica for replica in current if replica not in gone]
-    fresh = [c for c in candidates if c not in current and c not in gone]
-    chosen = (staying + fresh)[:size]
-    kept = [replica for replica in current if replica in gone]
-    chosen += kept[: max(0, min(size, len(current)) - len(chosen))]
-    return current if set(chosen) == set(current) else tuple(chosen)
-
-
-# ------------------------------------------------------------------ proposers
 
 
 FORGET_INTERVAL_S = 60.0
@@ -434,8 +319,6 @@ class Proposer:
         self._names = NamesByJob()  # names of the known records
         self._own: dict[str, OwnWrite] = {}
         self._begun: set[str] = set()  # records that were begun by rule 8
-
-    # -------------------------------------------------------------- public methods
 
     def read(self, record: Record) -> RecordProcedure[RecordState]:
         """The committed state. A record never written has version 0 and the value None.
@@ -557,8 +440,6 @@ class Proposer:
             self._own.pop(name, None)
             del self._known[name]
 
-    # -------------------------------------------------------------- changing the members
-
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
         """Commit the state that is read before a change builds on it (rule 2)."""
         return (yield from self._change(record, lambda state: None)).state
@@ -584,8 +465,6 @@ class Proposer:
                 f"epoch {settled.state.epoch}, decided by {_names(settled.state.configs[-1])}"
             )
         return settled.state
-
-    # -------------------------------------------------------------- one change
 
     def _change(self, record: Record, change: Change) -> RecordProcedure[Settled]:
         """Commit ``change`` of the current state, or the current state itself."""
@@ -719,8 +598,6 @@ class Proposer:
         if len(self._own) > OWN_MAX:
             del self._own[next(iter(self._own))]
 
-    # -------------------------------------------------------------- asking
-
     def _collect(
         self, record: Record, ballot: Ballot | None, held: HeldAnswers, also: tuple[Config, ...]
     ) -> RecordProcedure[bool]:
@@ -809,8 +686,6 @@ class Proposer:
             del self._known[oldest]
             self._names.discard(oldest)
 
-    # -------------------------------------------------------------- counting
-
     def _deciding(self, state: RecordState) -> tuple[Config, ...]:
         """The configurations that must each have a majority (rule 1)."""
         return state.configs
@@ -849,14 +724,6 @@ def _deleted(record: Record) -> Refused:
 
 def _names(members: Config) -> str:
     return ", ".join(map(str, members)) or "nobody"
-
-
-# ----------------------------------------------------------------------
-# Steps that ask several replicas at once.
-#
-# This is ``transport/__init__.py`` for majorities. A procedure yields an :class:`AskAll` and
-# receives the replies by replica, or yields a :class:`BackOff` and receives ``{}`` after the wait.
-# Replicas that did not answer are missing from the replies, so no error is ever thrown in.
 
 
 Replies = dict[Replica, Message]

@@ -28,25 +28,20 @@ own replica is asked without the transport.
 
 from __future__ import annotations
 
-import contextlib
 import math
-import os
 import random
-import select
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import Message, No, names
+from map_reduce.messages import Message, names
 from map_reduce.messages.blocks import (
     AcceptRecord,
     Config,
     GetRecord,
     GetReplica,
-    ListRecords,
     RecordHeld,
     RecordState,
     Replica,
@@ -54,237 +49,25 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.records.lease import ValueChange
+from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import (
-    Acceptor,
     BackOff,
-    Held,
-    Persist,
     Proposer,
-    Record,
     RecordProcedure,
-    ReplicaEffect,
     Replies,
     Settled,
-    home_of,
 )
+from map_reduce.records.record import Record
+from map_reduce.records.replica import OwnReplica
 from map_reduce.ring.lookup import replica_group
-from map_reduce.transport import Clock, Posted
+from map_reduce.transport import Clock
 from map_reduce.transport.effects import AskAll
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.util.lazy import Log
-
-# ----------------------------------------------------------------------
-# The store that keeps a node's records: its interface, and one in memory.
-
-
-class RecordStore(Protocol):
-    """One replica's memory of its records (``records``). Safe to use from many threads.
-
-    After any method has raised OSError, nothing more can be made durable until :meth:`renew` has
-    written all that the replica knows.
-    """
-
-    @property
-    def identity(self) -> int:
-        """The identity of this memory: random, created with it and lost with it."""
-
-    @property
-    def incarnation(self) -> int:
-        """The incarnation of the node that opened the store: larger than every earlier one."""
-
-    @property
-    def waits_for_disk(self) -> bool:
-        """Whether :meth:`sync` can be slow."""
-
-    def held(self) -> tuple[Held, ...]:
-        """The records that the store had when it was opened."""
-
-    def append(self, held: Held) -> int:
-        """Replace the record of the same name; return the place up to which to :meth:`sync`.
-
-        Raises:
-            OSError: the write failed.
-        """
-
-    def sync(self, place: int) -> None:
-        """Return once everything appended up to ``place`` is durable.
-
-        Raises:
-            OSError: it is unknown whether it is durable.
-        """
-
-    def renew(self, held: Iterable[Held]) -> None:
-        """After a failure, store exactly these records, and make them durable.
-
-        Raises:
-            OSError: the disk still fails.
-        """
-
-    def close(self) -> None:
-        """Release everything. Appends that were not synchronised can be lost."""
-
-
-IDENTITY_BITS = 63
-
-
-def new_identity() -> int:
-    """A random identity that practically no other replica has ever had."""
-    return int.from_bytes(os.urandom(8), "big") >> (64 - IDENTITY_BITS)
-
-
-class MemoryRecordStore:
-    """A RecordStore that stores nothing: the acceptor's own memory is enough."""
-
-    waits_for_disk = False
-
-    def __init__(self) -> None:
-        self.identity = new_identity()
-        self.incarnation = time.time_ns()
-
-    def held(self) -> tuple[Held, ...]:
-        return ()
-
-    def append(self, held: Held) -> int:
-        return 0
-
-    def sync(self, place: int) -> None:
-        """Do nothing: memory does not survive a crash."""
-
-    def renew(self, held: Iterable[Held]) -> None:
-        """Do nothing: writes to memory cannot fail."""
-
-    def close(self) -> None:
-        """Do nothing: there is nothing to release."""
-
-
-# ----------------------------------------------------------------------
-# A node's own replica: the acceptor, its lock and its disk.
-#
-# Requests are handled one after the other, and their changes are appended to the store in the same
-# order. A request is answered once everything appended until then is durable. Many threads can wait
-# for the disk at the same time; no lock is held meanwhile.
-#
-# If the disk fails, the replica's memory is ahead of its disk, so its answers cannot be relied on.
-# It keeps no records, and answers No to every request, even to those that are waiting. Once the
-# disk has taken all of that memory, the failure looks like lost answers, and the replica continues
-# (:meth:`OwnReplica.renew`).
-
 
 log = Log(__name__)
 
-
-class OwnReplica:
-    """This node's replica; see above. Safe to use from many threads.
-
-    Args:
-        store: for this replica alone; the creator closes it.
-    """
-
-    def __init__(self, address: Address, store: RecordStore) -> None:
-        self.address = address
-        self.me = Replica(home_of(store.identity, store.held()) or address, store.identity)
-        self.waits_for_disk = store.waits_for_disk
-        self._store = store
-        self._lock = threading.Lock()
-        self._acceptor = Acceptor(self.me, store.held())
-        self._place = 0  # of the last append
-        self._failure: OSError | None = None
-        self.leaving = False
-        """If true, the replica still answers, but refuses to become a member of records."""
-
-    def handle(self, message: Message) -> Message | None:
-        """The answer to a request about records, once it is durable; None for other messages."""
-        if isinstance(message, GetReplica):
-            if self.leaving:
-                return No(f"{self.me} is leaving the ring")
-            return self._refusal() or ReplicaIs(self.me)
-        if isinstance(message, ListRecords):
-            from map_reduce.records.health import answer_list  # late: only to inspect a ring
-
-            return answer_list(self.me, self.all_held(), message)
-        replies: list[Message] = []
-        if not self._carry_out(lambda: self._acceptor.handle(message) or (), replies):
-            return self._refusal()
-        return replies[0] if replies else None
-
-    @property
-    def failure(self) -> str:
-        """Why the replica keeps no records; "" if it does."""
-        return "" if self._failure is None else str(self._failure)
-
-    def all_held(self) -> tuple[Held, ...]:
-        """The current knowledge of every record, durable or not."""
-        with self._lock:
-            return self._acceptor.all_held()
-
-    def count(self) -> int:
-        """Number of records that are kept here, without deleted ones."""
-        return sum(not held.buried_s for held in self.all_held())
-
-    def value_of(self, name: str) -> bytes | None:
-        """The last value that this replica accepted; the record's value can differ."""
-        with self._lock:
-            state = self._acceptor.held(name).state
-        return None if state is None else state.value
-
-    def bury(self, name: str, now_s: int) -> None:
-        """Remember only that the record was deleted; see ``Acceptor.bury``."""
-        self._carry_out(lambda: self._acceptor.bury(name, now_s), [])
-
-    def bury_job(self, job_id: str, now_s: int) -> None:
-        """Bury all records of a job."""
-        self._carry_out(lambda: self._acceptor.bury_job(job_id, now_s), [])
-
-    def forget(self, name: str) -> None:
-        self._carry_out(lambda: self._acceptor.forget(name), [])
-
-    def _carry_out(
-        self, step: Callable[[], tuple[ReplicaEffect, ...]], replies: list[Message]
-    ) -> bool:
-        """Run a step of the acceptor. Only if this returns True may the replies be sent."""
-        try:
-            with self._lock:
-                if self._failure is not None:
-                    return False
-                for effect in step():
-                    if isinstance(effect, Persist):
-                        self._place = self._store.append(effect.held)
-                    else:
-                        replies.append(effect.message)
-                place = self._place
-            self._store.sync(place)
-        except OSError as error:
-            self._fail(error)
-            return False
-        return True
-
-    def _fail(self, error: OSError) -> None:
-        first, self._failure = self._failure is None, error
-        if first and not self.leaving:  # otherwise, the store was closed before the last request
-            log.error("%s cannot store records until its disk works again: %s", self.me, error)
-
-    def renew(self) -> bool:
-        """After a failure, write all records to the disk again; return whether that worked."""
-        with self._lock:
-            if self._failure is None or self.leaving:
-                return False
-            try:
-                self._store.renew(self._acceptor.all_held())
-            except OSError as error:
-                self._failure = error
-                return False
-            self._failure = None
-        log.warning("%s stores records again", self.me)
-        return True
-
-    def _refusal(self) -> No | None:
-        if self._failure is None:
-            return None
-        return No(f"{self.me} cannot store records at the moment: {self._failure}")
-
-
-# ----------------------------------------------------------------------
+T = TypeVar("T")
 
 WITHIN_S = 10.0
 """Default limit for the duration of a call."""
@@ -297,8 +80,6 @@ LOOK_UP_AT = 2
 
 THREADS_MAX = 32
 REPLICAS_KNOWN_MAX = 4096
-
-T = TypeVar("T")
 
 
 class Records:
@@ -362,8 +143,6 @@ class Records:
         """How long one request waits for replicas at the moment."""
         return math.inf if self._alone else self._timeout_s + self._peers.allowance_s
 
-    # ------------------------------------------------------------------ for handlers
-
     @property
     def replica(self) -> Replica:
         assert self._own is not None, "only a node stores records"
@@ -379,8 +158,6 @@ class Records:
             self._proposer.forget_job(job_id)
         if self._own is not None:
             self._own.bury_job(job_id, int(time.time()))
-
-    # ------------------------------------------------------------------ for threads
 
     def silent(self, record: Record) -> tuple[Address, ...]:
         """The last known members of a record that do not answer now."""
@@ -514,8 +291,6 @@ class Records:
         self._closing.set()
         self._parallel.close()
 
-    # ------------------------------------------------------------------ driving a procedure
-
     def _run(self, record: Record, procedure: RecordProcedure[T], within_s: float) -> T:
         """Run a procedure to its end.
 
@@ -562,254 +337,3 @@ class Records:
 def _forget_oldest(known: dict[Any, Any]) -> None:
     while len(known) > REPLICAS_KNOWN_MAX:
         del known[next(iter(known))]
-
-
-# ----------------------------------------------------------------------
-# Asking several peers at the same time.
-#
-# If there is a quiet connection to each peer, the calling thread sends all requests, and reads the
-# replies as they come. Otherwise the requests run in threads of a pool, at most ``PER_PEER_MAX`` at
-# a time for one peer. So a silent peer delays only its own requests. There, a request is not sent
-# if the caller no longer waits, unless it should reach all peers, and never after its time is over.
-
-
-PER_PEER_MAX = 4
-
-P = TypeVar("P", Member, Replica)
-
-
-class Parallel:
-    """Asks many peers at once. Safe to use from many threads.
-
-    Args:
-        name: of the threads.
-        here: an address whose requests this process answers at once, so that a thread would cost
-            more than it saves.
-        place_of: returns where to ask a peer; by default, its address.
-    """
-
-    def __init__(
-        self,
-        peers: Peers,
-        name: str,
-        *,
-        threads_max: int,
-        here: Address | None = None,
-        place_of: Callable[[Member | Replica], Address] | None = None,
-    ) -> None:
-        self._place_of = place_of or _address_of
-        self._peers = peers
-        self._here = here
-        self._lanes = Lanes(name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX)
-        self._lock = threading.Lock()
-        self._unread: list[Posted] = []  # whose replies nobody waits for
-
-    def ask(
-        self,
-        messages: Mapping[P, Message],
-        timeout_s: float,
-        enough: Callable[[dict[P, Message]], bool],
-        *,
-        for_all: bool = False,
-    ) -> dict[P, Message]:
-        """The replies that came before they were enough, complete, or out of time.
-
-        Later replies are dropped. ``for_all``: send all requests, even if there are enough replies
-        already.
-        """
-        gathering = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
-        inline: list[LaneCall] = []
-        elsewhere: dict[P, tuple[Address, LaneCall]] = {}
-        for peer, message in messages.items():
-            place = self._place_of(peer)
-            call: LaneCall = partial(self._ask, gathering, peer, place, message, timeout_s)
-            if place == self._here or len(messages) == 1:
-                inline.append(call)
-            else:
-                elsewhere[peer] = place, call
-        posted: dict[P, Posted] = {}
-        try:
-            if not self._post(posted, messages, elsewhere, timeout_s):
-                self._read_in_threads(gathering, posted, elsewhere)
-            for call in inline:
-                call()
-            self._read(gathering, posted, elsewhere)
-        except BaseException:  # Ctrl-C, too, must not leave connections behind
-            _drop(posted.values())
-            raise
-        if not gathering.wait(timeout_s):
-            self._peers.note_silence(timeout_s)  # the threads that ask notice it later
-        return gathering.replies
-
-    def close(self) -> None:
-        """Send no more requests, and return when the running ones have ended."""
-        self._lanes.close()
-        with self._lock:
-            unread, self._unread = self._unread, []
-        _drop(unread)
-
-    # ------------------------------------------------------------------ in the calling thread
-
-    def _post(
-        self,
-        posted: dict[P, Posted],
-        messages: Mapping[P, Message],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
-        timeout_s: float,
-    ) -> bool:
-        """Send each request over a quiet connection. False if there was none for a peer."""
-        self._read_late_ones()
-        for peer, (place, _) in elsewhere.items():
-            letter = self._peers.post(place, messages[peer], timeout_s)
-            if letter is None:
-                return False
-            posted[peer] = letter
-        return True
-
-    def _read(
-        self,
-        gathering: _Replies[P],
-        posted: dict[P, Posted],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
-    ) -> None:
-        """Read replies until there are enough, or time is over."""
-        if not posted:
-            return
-        poller = select.poll()
-        senders = {letter.fileno(): peer for peer, letter in posted.items()}
-        for number in senders:
-            poller.register(number, select.POLLIN)
-        while senders and not gathering.over and gathering.left_s:
-            for number, _ in poller.poll(math.ceil(1000 * gathering.left_s)):
-                poller.unregister(number)
-                peer = senders.pop(number)
-                if not self._take(gathering, peer, posted.pop(peer)):
-                    rest = {one: elsewhere[one] for one in posted}
-                    rest[peer] = elsewhere[peer]
-                    self._read_in_threads(gathering, posted, rest)
-                    return
-        with self._lock:
-            self._unread += posted.values()
-        posted.clear()
-
-    def _read_late_ones(self) -> None:
-        """Read the replies that have come since nobody waits for them, to use their connections."""
-        with self._lock:
-            unread, self._unread = self._unread, []
-        if not unread:
-            return
-        poller = select.poll()
-        for letter in unread:
-            poller.register(letter, select.POLLIN)
-        ready = {number for number, _ in poller.poll(0)}
-        late = []
-        for letter in unread:
-            if letter.fileno() in ready or letter.deadline <= time.monotonic():
-                with contextlib.suppress(ClusterError):
-                    self._peers.read(letter)
-            else:
-                late.append(letter)
-        with self._lock:
-            self._unread += late
-
-    def _take(self, gathering: _Replies[P], peer: P, letter: Posted) -> bool:
-        """Read a reply that has come. False if the connection has ended instead."""
-        try:
-            gathering.take(peer, self._peers.read(letter))
-        except Unreachable:
-            return False
-        except ClusterError:  # another cluster, or nonsense: no answer
-            gathering.take(peer, None)
-        return True
-
-    # ------------------------------------------------------------------ in threads
-
-    def _read_in_threads(
-        self,
-        gathering: _Replies[P],
-        posted: dict[P, Posted],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
-    ) -> None:
-        """Read the replies to posted requests in threads, and send the other requests there."""
-        for peer, (place, call) in elsewhere.items():
-            letter = posted.pop(peer, None)
-            if letter is not None:
-                call = partial(self._take_or_ask, gathering, peer, letter, call)
-            self._lanes.run(place, call)
-
-    def _take_or_ask(self, gathering: _Replies[P], peer: P, letter: Posted, call: LaneCall) -> bool:
-        return not self._take(gathering, peer, letter) and call()
-
-    def _ask(
-        self,
-        gathering: _Replies[P],
-        peer: P,
-        place: Address,
-        message: Message,
-        timeout_s: float,
-    ) -> bool:
-        if not gathering.open:
-            return False
-        try:
-            reply = self._peers.send(place, message, timeout_s)
-        except ClusterError:  # unreachable, another cluster, or nonsense: no answer
-            gathering.take(peer, None)
-        else:
-            gathering.take(peer, reply)
-        return False
-
-
-def _drop(letters: Iterable[Posted]) -> None:
-    for letter in letters:
-        letter.drop()
-
-
-def _address_of(peer: Member | Replica) -> Address:
-    return peer.address
-
-
-class _Replies(Generic[P]):
-    """The replies to one question."""
-
-    def __init__(
-        self,
-        asked: int,
-        enough: Callable[[dict[P, Message]], bool],
-        timeout_s: float,
-        *,
-        for_all: bool,
-    ) -> None:
-        self._until_s = time.monotonic() + timeout_s
-        self._for_all = for_all
-        self._changed = threading.Condition()
-        self._missing = asked
-        self._enough: Callable[[dict[P, Message]], bool] = enough
-        self.replies: dict[P, Message] = {}
-        self.over = asked == 0
-
-    @property
-    def left_s(self) -> float:
-        return max(0.0, self._until_s - time.monotonic())
-
-    @property
-    def open(self) -> bool:
-        """Whether requests should still be sent."""
-        return (self._for_all or not self.over) and time.monotonic() < self._until_s
-
-    def take(self, peer: P, reply: Message | None) -> None:
-        with self._changed:
-            if self.over:
-                return
-            self._missing -= 1
-            if reply is not None:
-                self.replies[peer] = reply
-            if self._missing == 0 or (reply is not None and self._enough(self.replies)):
-                self.over = True
-                self._changed.notify_all()
-
-    def wait(self, timeout_s: float) -> bool:
-        """Whether there were enough replies in time."""
-        with self._changed:
-            enough = self._changed.wait_for(lambda: self.over, timeout_s)
-            self.over = True
-            return enough

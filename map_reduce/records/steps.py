@@ -12,7 +12,7 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.lease import ValueChange
-from map_reduce.records.paxos import Record
+from map_reduce.records.record import Record
 from map_reduce.transport.effects import Sleep
 
 if TYPE_CHECKING:

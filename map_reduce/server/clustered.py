@@ -11,15 +11,18 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.ended_jobs import DiskEndedJobs
 from map_reduce.blocks.repair import Repair, RepairPace
-from map_reduce.blocks.store import BlockStore, DiskEndedJobs, DiskRoom
+from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.jobs.master.context import Directory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.records.repair import RecordCare
-from map_reduce.records.service import OwnReplica, Records
+from map_reduce.records.replica import OwnReplica
+from map_reduce.records.service import Records
 from map_reduce.records.steps import grant
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.service import Ring

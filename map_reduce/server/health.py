@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.blocks.repair import Repair
-from map_reduce.blocks.store import DiskRoom
 from map_reduce.jobs.executor.output import WorkSoFar
 from map_reduce.messages import HealthProblem
 from map_reduce.messages.base import json_decoder
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.service import OwnReplica
+from map_reduce.records.replica import OwnReplica
 from map_reduce.transport.threads import Loop
 from map_reduce.transport.wire import WARN_DAYS
 

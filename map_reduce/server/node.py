@@ -35,16 +35,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.anti_entropy import Deletions
+from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.disk_store import DiskBlockStore, delete_leftovers
+from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.service import Placing, RingBlocks
-from map_reduce.blocks.store import (
-    BlockStore,
-    DiskBlockStore,
-    DiskRoom,
-    TieredBlockStore,
-    delete_leftovers,
-)
-from map_reduce.blocks.transfer import UseDisk
+from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -110,11 +107,15 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
+from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import FORGET_INTERVAL_S
-from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
+from map_reduce.records.replica import OwnReplica
+from map_reduce.records.service import Records
+from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.bootstrap import first_answer
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.driver import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable, ThreadDriver
+from map_reduce.server.driver import ThreadDriver
+from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable
 from map_reduce.server.status_file import SHOWING_S, Showing, command_here
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
 from map_reduce.transport import Transport

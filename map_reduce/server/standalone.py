@@ -12,8 +12,9 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.anti_entropy import Deletions
-from map_reduce.blocks.store import BlockStore, DiskRoom
+from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import NotListening
 from map_reduce.messages import (
     BlockRef,
@@ -26,7 +27,7 @@ from map_reduce.messages import (
     Route,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.records.service import OwnReplica
+from map_reduce.records.replica import OwnReplica
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.transport import Clock, Handler, ToHold
 from map_reduce.transport.peers import Peers

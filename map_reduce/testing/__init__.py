@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from map_reduce.testing.cluster import ChaosCluster, ChaosNode
-from map_reduce.testing.jobs import ChaosRun, Simulated, run_under_chaos, sequential, simulate
+from map_reduce.testing.jobs import ChaosRun, run_under_chaos
+from map_reduce.testing.sequential_run import sequential
+from map_reduce.testing.simulated_run import Simulated, simulate
 
 __all__ = [
     "ChaosCluster",

@@ -7,12 +7,9 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.errors import MapReduceError
-from map_reduce.testing.chaos import (
-    SETTINGS,
-    records_under_chaos,
-    ring_under_chaos,
-    start_while_the_seed_dies,
-)
+from map_reduce.testing.chaos import ring_under_chaos
+from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
+from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.util.arguments import StoreOnce
 

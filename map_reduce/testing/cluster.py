@@ -127,8 +127,6 @@ class ChaosCluster:
             self.close()
             raise
 
-    # --------------------------------------------------------------------- the nodes
-
     def _in(self, *states: str) -> list[ChaosNode]:
         return [node for node in self.nodes if node.state in states]
 
@@ -175,8 +173,6 @@ class ChaosCluster:
         except BaseException:
             transport.close()
             raise
-
-    # -------------------------------------------------------------------------------- faults
 
     def add(self) -> ChaosNode:
         """Start one more node, and wait until it is a member. Raises NoNodeError."""
@@ -325,8 +321,6 @@ class ChaosCluster:
         self.restart(node, keep_data=keep_data)
         return node
 
-    # ------------------------------------------------------------------ waiting
-
     def report(self) -> RingReport:
         """Ask all running nodes for the state of the ring. Raises NoNodeError, ClusterError."""
         with self.access() as access:
@@ -379,8 +373,6 @@ class ChaosCluster:
             if time.monotonic() > deadline_s:
                 raise ClusterError(f"not within {timeout_s:g} s: {what}\n{last}{self.told()}")
             time.sleep(POLL_S)
-
-    # ------------------------------------------------------ the log, and the end
 
     def dump_stacks(self) -> None:
         """Have the running nodes write their threads' stacks to the log, one after another."""

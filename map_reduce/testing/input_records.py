@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from map_reduce.client.inputs.table_warnings import warn_of_odd_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import batches_of, origin_of
 from map_reduce.messages import BlockRef, BlockText, Split
+from map_reduce.shipping.items import pickle_items, unpickle
 
 
 class InputRecord(NamedTuple):
@@ -91,3 +92,14 @@ def _read_split(split: Split, block: Path | None) -> Iterator[InputRecord]:
     for batch in batches_of(split, block):
         for index, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
             yield InputRecord(key, value, origin_of(split, batch, index))
+
+
+SentRecord = tuple[Any, Any, str, int | None]
+"""A record's key and value, and the file and number of its origin."""
+
+
+def copy_records(records: Sequence[InputRecord]) -> list[SentRecord]:
+    """Return the records as nodes get them. Functions that run here cannot change these copies."""
+    items = [(key, value, *origin) for key, value, origin in records]
+    copies: list[SentRecord] = unpickle(pickle_items(items))
+    return copies

@@ -5,33 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-# ----------------------------------------------------------------------
-# Check whether a history of one register is linearizable.
-#
-# The method is that of Wing and Gong ("Testing and verification for concurrent objects", 1993):
-# find an order of the operations in which each takes effect between its call and its return, and
-# each result is the one that the register would have given. Lowe's improvement ("Testing for
-# linearizability", 2017) remembers the pairs (operations done, value) that were tried, so that
-# none is tried twice. Only positive amounts are added.
-#
-# An operation whose outcome is unknown has no return: it can take effect at any time after its
-# call, or never.
-#
-# Four rules shorten the search; each only leaves out orders for which there is an equivalent one:
-#
-# - An operation that can come next, never changes anything and has the right result comes next.
-# - An operation with unknown outcome is left out where it would change nothing.
-# - Of two equal operations with unknown outcome, the one that was called first comes first.
-# - If a result needs a value that no remaining operation can produce, this order fails.
-#
-# The value is a number, 0 at first. The operations::
-#
-#     read               result: the value
-#     write (new)        result: ignored
-#     cas (old, new)     result: whether the value was old; if so it is new now
-#     add (amount)       result: the value afterwards
-
-
 NEVER = 1 << 62
 
 

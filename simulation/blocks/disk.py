@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from map_reduce.blocks.pieces import Pieces
 from map_reduce.blocks.store import unwatched
-from map_reduce.blocks.transfer import Pieces
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import digest_of

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from map_reduce.blocks.anti_entropy import ArcPlan
-from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport, MovePlan, plan_strays
-from map_reduce.blocks.transfer import BlockProcedure, Keep, Stored, read, request, send, store
+from map_reduce.blocks.effects import BlockProcedure, Keep
+from map_reduce.blocks.handoff import MovePlan, plan_strays
+from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
+from map_reduce.blocks.transfer import Stored, read, request, send, store
 from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.repair import Repair
 from map_reduce.blocks.repair_plan import BlockKeeper
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import UseDisk
 from map_reduce.errors import Refused
 from map_reduce.messages import (
     BlockRef,

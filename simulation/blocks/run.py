@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from map_reduce.blocks.transfer import BlockProcedure, Stored, request
+from map_reduce.blocks.effects import BlockProcedure
+from map_reduce.blocks.transfer import Stored, request
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of

@@ -5,18 +5,17 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.blocks.transfer import (
+from map_reduce.blocks.effects import (
     Adopt,
     Allow,
     BlockProcedure,
     Keep,
     KeptFirst,
     Load,
-    Stored,
     TakeOwn,
     TransferEffect,
-    read_own,
 )
+from map_reduce.blocks.transfer import Stored, read_own
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of

@@ -35,7 +35,7 @@ from map_reduce.jobs.scheduling.tasks import (
 )
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
-from map_reduce.testing.simulator.node import SimulatedCluster
+from map_reduce.testing.simulator.cluster import SimulatedCluster
 
 PROGRESS_OF_PHASE = {
     JobPhase.WAITING.value: 0,

@@ -32,10 +32,10 @@ from map_reduce.messages import (
     WholeWork,
     names,
 )
-from map_reduce.records.paxos import Birth
-from map_reduce.testing.simulator import node
-from map_reduce.testing.simulator.node import spec_of
+from map_reduce.records.record import Birth
+from map_reduce.testing.simulator import run
 from map_reduce.testing.simulator.plan import JobPlan
+from map_reduce.testing.simulator.work import spec_of
 from simulation.jobs.checks import CheckedCluster
 
 RECORDS = 10
@@ -123,6 +123,6 @@ class MadeUpWork:
         return None
 
 
-def carry_out(plan: JobPlan, *, readable: bool = False) -> node.JobVerdict:
+def carry_out(plan: JobPlan, *, readable: bool = False) -> run.JobVerdict:
     """Run a plan with such work."""
-    return node.carry_out(plan, MadeUpWork(), readable=readable, cluster=CheckedCluster)
+    return run.carry_out(plan, MadeUpWork(), readable=readable, cluster=CheckedCluster)

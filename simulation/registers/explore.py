@@ -35,16 +35,15 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.paxos import (
     Acceptor,
-    Birth,
     Held,
     Known,
     Proposer,
-    Record,
     RecordProcedure,
     Replies,
     Reply,
-    is_quorum,
 )
+from map_reduce.records.quorums import is_quorum
+from map_reduce.records.record import Birth, Record
 from map_reduce.transport.effects import AskAll
 from simulation.registers.judge import builds_on
 

@@ -32,7 +32,9 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Held, Record, is_quorum, members_of
+from map_reduce.records.paxos import Held
+from map_reduce.records.quorums import is_quorum, members_of
+from map_reduce.records.record import Record
 from simulation.judge import Violation
 
 

@@ -11,14 +11,9 @@ from dataclasses import dataclass
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages.blocks import Ballot, Config, RecordState, Replica
-from map_reduce.records.paxos import (
-    HeldAnswers,
-    Proposer,
-    Record,
-    RecordProcedure,
-    is_quorum,
-    members_of,
-)
+from map_reduce.records.paxos import HeldAnswers, Proposer, RecordProcedure
+from map_reduce.records.quorums import is_quorum, members_of
+from map_reduce.records.record import Record
 
 
 class MerelySeen(Proposer):

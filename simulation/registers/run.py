@@ -11,7 +11,8 @@ from map_reduce.errors import ClusterError, Refused, Undecided
 from map_reduce.messages.blocks import RecordState
 from map_reduce.records.health import odd
 from map_reduce.records.lease import Lease, fenced, taken_over
-from map_reduce.records.paxos import Record, RecordProcedure, Settled
+from map_reduce.records.paxos import RecordProcedure, Settled
+from map_reduce.records.record import Record
 from map_reduce.testing.linearizability import NEVER, Operation, explain
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, in_silence
 from simulation.command import Verdict

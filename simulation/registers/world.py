@@ -19,7 +19,6 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Identifier, Member
 from map_reduce.records.paxos import (
     Acceptor,
-    Birth,
     Held,
     Persist,
     Proposer,
@@ -27,9 +26,10 @@ from map_reduce.records.paxos import (
     ReplicaEffect,
     Reply,
 )
+from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordCare
 from map_reduce.records.steps import RecordWish
-from map_reduce.testing.simulator.node import VirtualDriver
+from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.world import (
     SECOND_US,
     WRITTEN,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.blocks.anti_entropy import Deletions, Inventory, answer_comparison, plan_arc
+from map_reduce.blocks.anti_entropy import answer_comparison, plan_arc
+from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.handoff import answer_missing, missing_at, plan_leave, plan_strays
 from map_reduce.blocks.health import answer_summaries
-from map_reduce.blocks.repair_plan import answer_missing, missing_at, plan_leave, plan_strays
+from map_reduce.blocks.inventory import Inventory
 from map_reduce.errors import Unreachable
 from map_reduce.messages import (
     BlockRef,

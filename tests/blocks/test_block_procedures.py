@@ -5,18 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.transfer import (
-    Adopt,
-    Allow,
-    Keep,
-    Load,
-    NoRoomHere,
-    TakeOwn,
-    fetch,
-    read,
-    read_own,
-    store,
-)
+from map_reduce.blocks.effects import Adopt, Allow, Keep, Load, TakeOwn
+from map_reduce.blocks.transfer import NoRoomHere, fetch, read, read_own, store
 from map_reduce.errors import (
     BlockCorruptError,
     BlockMissingError,

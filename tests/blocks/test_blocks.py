@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
+from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore, TieredBlockStore
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,

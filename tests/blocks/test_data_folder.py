@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.blocks import store
-from map_reduce.blocks.store import DiskBlockStore, DiskEndedJobs, DiskRoom, DiskSpace
+from map_reduce.blocks import disk_space, disk_store
+from map_reduce.blocks.disk_space import DiskRoom, DiskSpace
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.blocks.ended_jobs import DiskEndedJobs
 from map_reduce.errors import ConfigError
 from map_reduce.messages import BlockRef
 from map_reduce.server.node import open_records
@@ -140,7 +142,7 @@ def test_an_output_from_another_disk_leaves_the_space_that_a_node_keeps_free(
     output.write_bytes(b"bytes")
     data = tmp_path / "data"
     blocks = DiskBlockStore(data, temporary=False, keep_mb=shutil.disk_usage(tmp_path).total >> 20)
-    monkeypatch.setattr(store, "KEEP_SHARE_MAX", 1.0)
+    monkeypatch.setattr(disk_space, "KEEP_SHARE_MAX", 1.0)
     monkeypatch.setattr(Path, "rename", on_another_disk)
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.adopt_file(BlockRef("job/map/0.0", 5, b""), output)
@@ -162,7 +164,7 @@ def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
     blocks.put_piece(second, 0, bytes(20))
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.put_piece(third, 0, bytes(20))
-    later_s = time.time() + store.GIVEN_UP_S
+    later_s = time.time() + disk_store.GIVEN_UP_S
     monkeypatch.setattr(time, "time", lambda: later_s)
     blocks.put_piece(third, 0, bytes(20))  # nobody sends the second one any more
 

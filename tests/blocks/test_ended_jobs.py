@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.anti_entropy import KEPT_S
-from map_reduce.blocks.store import NAME, DiskBlockStore, DiskEndedJobs
+from map_reduce.blocks.deletions import KEPT_S
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.blocks.ended_jobs import DiskEndedJobs
+from map_reduce.blocks.store import NAME
 from map_reduce.errors import ConfigError
 from map_reduce.messages import EndedJob
 

@@ -7,8 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks.anti_entropy import LISTED_MAX, Arc, Inventory, answer_comparison, difference
-from map_reduce.blocks.repair_plan import missing_at
+from map_reduce.blocks.anti_entropy import LISTED_MAX, answer_comparison, difference
+from map_reduce.blocks.handoff import missing_at
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import ProtocolError, Refused
 from map_reduce.messages import ArcBlocks, ArcParts, BlockRef, CompareArc, Done, MissingBlocks
 from map_reduce.messages.identifiers import RING_SIZE, Identifier, identifier_of, in_arc

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from repair_world import World, block, members
 
 from map_reduce.blocks import health as blocks_health
-from map_reduce.blocks.anti_entropy import Inventory
 from map_reduce.blocks.health import answer_summaries, health
+from map_reduce.blocks.inventory import Inventory
 from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
 from map_reduce.messages.base import ClientRequest
 from map_reduce.messages.identifiers import identifier_of

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import DiskBlockStore
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import BlockRef, DamagedBlock, Done, GetPiece, NoBlock, Piece
 from map_reduce.messages.identifiers import Address, Member, digest_of

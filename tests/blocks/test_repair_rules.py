@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from repair_world import World, block, members
 
-from map_reduce.blocks.anti_entropy import KEPT_S, Arc, Deletions, Inventory, plan_arc
-from map_reduce.blocks.repair_plan import answer_missing, plan_leave, plan_strays
+from map_reduce.blocks.anti_entropy import plan_arc
+from map_reduce.blocks.deletions import KEPT_S, Deletions
+from map_reduce.blocks.handoff import answer_missing, plan_leave, plan_strays
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.transport.peers import perform

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.repair_plan import SUSPECTS_MAX, UNSETTLED_MAX, Checks, LookTimes
+from map_reduce.blocks.repair_schedule import UNSETTLED_MAX, LookTimes
+from map_reduce.blocks.scrubbing import SUSPECTS_MAX, Checks
 
 PLACES = [(None, (number,)) for number in range(3)]
 SETTLE_S, INTERVAL_S = 1.0, 30.0

@@ -8,7 +8,7 @@ from map_reduce.messages.blocks import Ballot
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.disk import open_records
 from map_reduce.records.paxos import Held
-from map_reduce.records.service import MemoryRecordStore
+from map_reduce.records.store import MemoryRecordStore
 
 ME = Member(Address("n", 1), 1)
 

@@ -15,8 +15,14 @@ import msgspec
 from message_samples import sample
 
 from map_reduce.messages import MESSAGES, JobSpec, Message, Request
-from map_reduce.records.disk import ENTRIES_AT, MARK_AT, JournalHeader, encode_entry, encode_mark
-from map_reduce.records.disk import encode_start as encode_journal_start
+from map_reduce.records.journal_format import (
+    ENTRIES_AT,
+    MARK_AT,
+    JournalHeader,
+    encode_entry,
+    encode_mark,
+)
+from map_reduce.records.journal_format import encode_start as encode_journal_start
 from map_reduce.records.paxos import Held
 from map_reduce.transport import wire
 from map_reduce.transport.credentials import BulkPlane

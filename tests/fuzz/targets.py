@@ -22,7 +22,7 @@ from map_reduce.jobs.master.master import specification_in
 from map_reduce.messages import BlockRef, Message, No, Replica
 from map_reduce.messages.blocks import AcceptRecord, GetRecord, PrepareRecord
 from map_reduce.messages.identifiers import Address, digest_of
-from map_reduce.records.disk import DamagedJournal, decode
+from map_reduce.records.journal_format import DamagedJournal, decode
 from map_reduce.records.paxos import Acceptor, Reply
 from map_reduce.server.discovery import decode_cluster_file
 from map_reduce.transport import wire

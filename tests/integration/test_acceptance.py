@@ -22,7 +22,7 @@ from map_reduce.job import Job
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.blocks import ListRecords, RecordLines, Replica
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Access, Hearing
 
 ITEMS = 40

@@ -26,7 +26,7 @@ from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, U
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob
 from map_reduce.messages.blocks import GetReplica, ReplicaIs
 from map_reduce.messages.identifiers import Address
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster

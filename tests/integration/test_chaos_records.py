@@ -6,9 +6,9 @@ import pytest
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos import SETTINGS, records_under_chaos
+from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
 
 WAIT_S = 60
 

@@ -13,12 +13,13 @@ from itertools import pairwise
 import pytest
 
 import lookups
-from map_reduce.blocks.store import PART, SET_ASIDE
+from map_reduce.blocks.disk_store import PART, SET_ASIDE
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos import check_lookups, ring_under_chaos, start_while_the_seed_dies
+from map_reduce.testing.chaos import check_lookups, ring_under_chaos
+from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
 
 QUICK = {"MR_DEAD_AFTER": "1", "MR_STABILIZE_INTERVAL": "0.1", "MR_REQUEST_TIMEOUT": "0.3"}
 """A pause of more than a second is a death, and the ring closes over it at once."""

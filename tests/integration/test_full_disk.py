@@ -9,7 +9,7 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce import Options
-from map_reduce.blocks.store import DiskSpace
+from map_reduce.blocks.disk_space import DiskSpace
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.kinds import read_inputs
 from map_reduce.client.submission import submit

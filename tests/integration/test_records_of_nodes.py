@@ -3,7 +3,7 @@
 import pytest
 
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 
-from map_reduce.blocks.store import SET_ASIDE
+from map_reduce.blocks.disk_store import SET_ASIDE
 from map_reduce.messages import (
     Answers,
     AttemptId,
@@ -28,7 +28,7 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.session.cluster import connect

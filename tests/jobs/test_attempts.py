@@ -7,8 +7,9 @@ import threading
 import msgspec
 import pytest
 
+from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import DiskBlockStore, TieredBlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.executor.executor import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX, Attempts
 from map_reduce.jobs.executor.fetch import Fetcher, Links

@@ -18,8 +18,8 @@ from map_reduce.jobs.scheduling.stored import JobEnd, Shard, labels
 from map_reduce.jobs.scheduling.tasks import Commit
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Birth
-from map_reduce.records.repair import TURN_S
+from map_reduce.records.record import Birth
+from map_reduce.records.repair_plan import TURN_S
 from map_reduce.server.driver import ThreadDriver
 
 PARTITIONS = 130

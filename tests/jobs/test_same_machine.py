@@ -10,7 +10,9 @@ import msgspec
 import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
-from map_reduce.blocks.store import DiskBlockStore, MemoryBlockStore, TieredBlockStore
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.jobs.executor.fetch import (
     FILE_BYTES_MIN,
     Links,

@@ -32,7 +32,7 @@ from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
 from map_reduce.transport.effects import Ask
 

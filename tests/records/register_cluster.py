@@ -5,7 +5,8 @@ from __future__ import annotations
 from map_reduce.messages import Message
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.paxos import Acceptor, BackOff, Birth, Persist, Proposer, Reply
+from map_reduce.records.paxos import Acceptor, BackOff, Persist, Proposer, Reply
+from map_reduce.records.record import Birth
 from map_reduce.transport.effects import AskAll
 from map_reduce.transport.peers import perform
 

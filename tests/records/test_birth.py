@@ -8,7 +8,7 @@ from register_cluster import replica
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.identifiers import sha256
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 
 MEMBERS = tuple(replica(number) for number in range(1, 6))
 BIRTH = Birth(b"specification", b"never used before", MEMBERS)

@@ -3,9 +3,11 @@
 from register_cluster import Cluster, proposer, replica
 
 from map_reduce.messages.blocks import NO_BALLOT, Ballot, RecordState
-from map_reduce.records import repair
-from map_reduce.records.paxos import Held, Record
-from map_reduce.records.repair import Burials, Care, Fellows, forgettable
+from map_reduce.records import repair_plan, tombstones
+from map_reduce.records.paxos import Held
+from map_reduce.records.record import Record
+from map_reduce.records.repair_plan import Care, Fellows
+from map_reduce.records.tombstones import Burials, forgettable
 
 N = [replica(number) for number in range(8)]
 
@@ -145,7 +147,7 @@ def test_failures_are_tried_again_later_and_later():
         waits.append(clock.s - since_s)
         care_of.failed("r")
     assert waits[1:] == sorted(waits[1:])
-    assert waits[-1] == repair.RETRY_S_MAX
+    assert waits[-1] == repair_plan.RETRY_S_MAX
 
 
 # ------------------------------------------------------------------ burying
@@ -157,11 +159,11 @@ def test_a_tombstone_is_read_again_after_a_day_and_what_lives_now_and_then():
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
     assert not burials.due(dead)
     assert not burials.due(alive)
-    clock.s += repair.LOOK_S / 2
+    clock.s += tombstones.LOOK_S / 2
     assert burials.due(alive)
     assert not burials.due(alive)
     assert not burials.due(dead)
-    clock.s += repair.TOMBSTONE_KEPT_S
+    clock.s += tombstones.TOMBSTONE_KEPT_S
     assert burials.due(dead)
     burials.keep([])
     assert not burials.due(dead)
@@ -169,9 +171,9 @@ def test_a_tombstone_is_read_again_after_a_day_and_what_lives_now_and_then():
 
 
 def test_names_are_forgotten_by_age_and_number():
-    now_s = 10 * repair.NAMES_KEPT_S
+    now_s = 10 * tombstones.NAMES_KEPT_S
     buried = [Held(f"r{age}", buried_s=now_s - age) for age in range(5)]
-    old = Held("old", buried_s=now_s - repair.NAMES_KEPT_S - 1)
+    old = Held("old", buried_s=now_s - tombstones.NAMES_KEPT_S - 1)
     assert forgettable([holding(N[:3]), *buried[:2], old], now_s, 3) == ["old"]
     assert set(forgettable([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
 

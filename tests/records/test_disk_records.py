@@ -13,19 +13,16 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.blocks import Ballot, RecordState, Replica
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records import disk as disk_records
-from map_reduce.records.disk import (
+from map_reduce.records.disk import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
+from map_reduce.records.journal_format import (
     ENTRIES_AT,
-    JOURNAL,
     MAGIC,
-    SET_ASIDE,
     DamagedJournal,
-    DiskRecordStore,
     JournalHeader,
     decode,
     encode_entry,
     encode_mark,
     encode_start,
-    open_records,
 )
 from map_reduce.records.paxos import Held
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from register_cluster import replica
 
-from map_reduce.records.paxos import is_quorum, may_become_quorum, members_of, next_config
+from map_reduce.records.quorums import is_quorum, may_become_quorum, members_of, next_config
 
 R = [replica(number) for number in range(1, 9)]
 replicas = st.lists(st.sampled_from(R), unique=True)

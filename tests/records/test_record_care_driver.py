@@ -5,10 +5,10 @@ import threading
 import pytest
 from record_ring import GONE_AFTER_S, STEP_S, RecordRing
 
-from map_reduce.records import repair
+from map_reduce.records import repair_plan, tombstones
 from map_reduce.records.disk import open_records
 from map_reduce.records.paxos import Held
-from map_reduce.records.service import MemoryRecordStore
+from map_reduce.records.store import MemoryRecordStore
 
 
 def write(ring, record, value):
@@ -42,7 +42,7 @@ def test_a_record_moves_off_a_dead_member_and_no_sooner_than_it_should(ring):
     ring.lose(dead)
     ring.look(GONE_AFTER_S - 2 * STEP_S)
     assert dead.own.me in members(ring, record)
-    ring.look(4 * repair.TURN_S)
+    ring.look(4 * repair_plan.TURN_S)
     assert members(ring, record) == tuple(node.own.me for node in ring.nodes[:3])
     assert ring.client.read(record).value == b"kept"
     assert ring.client.read(record).epoch == 2  # one of them did it, once
@@ -54,7 +54,7 @@ def test_members_lost_one_after_the_other_are_all_replaced(ring):
     for number in range(6, 10):
         ring.add(number)
         ring.lose(ring.nodes[0])
-        ring.look(GONE_AFTER_S + 6 * repair.TURN_S)
+        ring.look(GONE_AFTER_S + 6 * repair_plan.TURN_S)
     assert not {node.own.me for node in ring.nodes[:3]} & set(record.members)
     ring.client.forget(record)  # it knows the certificate, of whose members nobody is left
     assert ring.client.read(record).value == b"kept"
@@ -66,7 +66,7 @@ def test_a_node_that_has_lost_its_memory_is_replaced_at_once(ring):
     write(ring, record, b"kept")
     ring.lose(ring.nodes[0])
     again = ring.add(1)  # the same address, another identity
-    ring.look(4 * repair.TURN_S)
+    ring.look(4 * repair_plan.TURN_S)
     assert len(members(ring, record)) == 3
     assert ring.client.read(record).epoch == 2
     assert ring.nodes[0].own.me in members(ring, record)
@@ -152,7 +152,7 @@ def test_a_member_whose_replica_has_ended_is_replaced(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.nodes[1].own._fail(OSError("No space left on device"))
-    ring.look(2 * GONE_AFTER_S + 4 * repair.TURN_S)
+    ring.look(2 * GONE_AFTER_S + 4 * repair_plan.TURN_S)
     assert ring.nodes[1].own.me not in members(ring, record)
     assert ring.client.read(record).value == b"kept"
 
@@ -165,7 +165,7 @@ def test_a_record_of_a_ring_of_one_grows_with_the_ring():
         assert members(ring, record) == record.members
         ring.add(2)
         ring.add(3)
-        ring.look(4 * repair.TURN_S)
+        ring.look(4 * repair_plan.TURN_S)
         assert members(ring, record) == tuple(node.own.me for node in ring.nodes)
         ring.lose(ring.nodes[0])
         assert ring.client.read(record).value == b"kept"
@@ -178,7 +178,7 @@ def test_a_change_that_somebody_left_half_done_is_finished(ring):
     joint = (record.members, tuple(node.own.me for node in ring.nodes[1:4]))
     state = ring.client.read(record)
     ring.client._run(record, proposer._move(record, state, joint), 10)
-    ring.look(6 * repair.TURN_S)
+    ring.look(6 * repair_plan.TURN_S)
     assert ring.client.read(record).configs == (joint[1],)
 
 
@@ -217,12 +217,12 @@ def test_a_deleted_record_is_buried_after_a_day_by_all_who_held_it(ring):
     ring.client.delete(record)
     ring.look(STEP_S)
     assert not any(one.buried_s for one in held_of(ring, record))
-    ring.clock.now += repair.TOMBSTONE_KEPT_S
+    ring.clock.now += tombstones.TOMBSTONE_KEPT_S
     ring.look(STEP_S)
     for _ in range(5):  # a request among them may have been late: it is made again at the next look
         if all(one.buried_s for one in held_of(ring, record)):
             break
-        ring.clock.now += 2 * repair.LOOK_S
+        ring.clock.now += 2 * tombstones.LOOK_S
         ring.look(2 * STEP_S)
     assert len(held_of(ring, record)) >= 3  # a majority of the last members, and n1
     for one in held_of(ring, record):
@@ -235,7 +235,7 @@ def test_a_record_that_lives_is_asked_about_and_not_buried(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.look(STEP_S)
-    ring.clock.now += 2 * repair.LOOK_S
+    ring.clock.now += 2 * tombstones.LOOK_S
     ring.look(2 * STEP_S)
     assert not any(one.buried_s for one in held_of(ring, record))
     assert ring.client.read(record).value == b"kept"

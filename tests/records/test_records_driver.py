@@ -13,8 +13,11 @@ from transport_in_memory import MemoryTransport
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages.blocks import AcceptRecord, GetRecord, Replica
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.records.paxos import Birth, Held
-from map_reduce.records.service import MemoryRecordStore, OwnReplica, Records
+from map_reduce.records.paxos import Held
+from map_reduce.records.record import Birth
+from map_reduce.records.replica import OwnReplica
+from map_reduce.records.service import Records
+from map_reduce.records.store import MemoryRecordStore
 from map_reduce.transport.peers import Peers
 
 

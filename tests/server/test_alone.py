@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from map_reduce import reducers
-from map_reduce.blocks import store
+from map_reduce.blocks import disk_space
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.blocks.repair import Repair, RepairPace
-from map_reduce.blocks.store import DiskRoom, MemoryBlockStore
+from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import NotListening
 from map_reduce.messages import (
@@ -106,7 +107,7 @@ def test_no_other_node_can_be_asked() -> None:
 def test_a_script_with_a_data_folder_keeps_its_input_on_a_disk_that_is_nearly_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "KEEP_SHARE_MAX", 1.0)
+    monkeypatch.setattr(disk_space, "KEEP_SHARE_MAX", 1.0)
     monkeypatch.setenv("MR_DATA_FOLDER", str(tmp_path))
     monkeypatch.setenv("MR_DISK_KEEP_MB", str(shutil.disk_usage(tmp_path).total >> 20))
     with ServerInterface("embedded", quiet=True) as server:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from map_reduce.blocks.store import DiskRoom, DiskSpace
+from map_reduce.blocks.disk_space import DiskRoom, DiskSpace
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.health import (
     STUCK_AFTER_S,

@@ -10,10 +10,12 @@ from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.messages import Message, No, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.paxos import Birth, Record
+from map_reduce.records.record import Birth, Record
 from map_reduce.records.repair import RecordCare
-from map_reduce.records.service import MemoryRecordStore, OwnReplica, Records, RecordStore
+from map_reduce.records.replica import OwnReplica
+from map_reduce.records.service import Records
 from map_reduce.records.steps import grant
+from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import MonotonicClock
 

@@ -33,7 +33,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
-from map_reduce.records.paxos import Birth, Settled
+from map_reduce.records.paxos import Settled
+from map_reduce.records.record import Birth
 from map_reduce.records.steps import ChangeRecord, FindSilent
 from map_reduce.transport import Clock
 from map_reduce.util.lazy import Log

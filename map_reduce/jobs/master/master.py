@@ -109,7 +109,7 @@ from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.transport.effects import AskAll, Sleep
 from map_reduce.util.lazy import Log
 

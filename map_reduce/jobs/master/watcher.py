@@ -43,7 +43,7 @@ from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease, remarked
-from map_reduce.records.paxos import Birth, Record
+from map_reduce.records.record import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
 from map_reduce.transport.effects import Ask
 from map_reduce.util.lazy import Log

@@ -77,9 +77,6 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
     return kept
 
 
-# ------------------------------------------------------------------ the faults of a job
-
-
 CENT_US = SECOND_US // 100
 
 TROUBLE_S = 9

@@ -41,9 +41,6 @@ from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport.effects import Ask, AskAll, Sleep, refusal
 
-# ------------------------------------------------------------------ randomness
-
-
 T = TypeVar("T")
 
 
@@ -73,9 +70,6 @@ class Draws:
 
     def one_of(self, choices: Sequence[T]) -> T:
         return choices[self.below(len(choices))]
-
-
-# ------------------------------------------------------------------ time
 
 
 SECOND_US = 1_000_000
@@ -145,9 +139,6 @@ def in_silence() -> Iterator[None]:
         log.setLevel(level)
 
 
-# ------------------------------------------------------------------ the network
-
-
 DELAY_US = (200, 3_000)
 
 
@@ -201,9 +192,6 @@ class Network:
         if self._doubling and self._draws.chance(self._doubling):
             return delay_us, 10 * delay_us
         return (delay_us,)
-
-
-# ------------------------------------------------------------------ hosts
 
 
 TIMEOUT_S = 0.5
@@ -313,8 +301,6 @@ class World(VirtualTime):
         self._timeout_us = int(timeout_s * SECOND_US)
         self._timeouts: deque[tuple[int, int, Question]] = deque()  # of Asks, in order
 
-    # -------------------------------------------------------------- hosts
-
     def place(self, host: Host) -> None:
         """Put a host at the address of its number."""
         self._hosts[host.number] = host
@@ -329,8 +315,6 @@ class World(VirtualTime):
 
     def number_of(self, address: Address) -> int:
         return self._number[address]
-
-    # -------------------------------------------------------------- processes
 
     def begin(self, host: Host, process: VirtualProcess[Any]) -> None:
         """Start a process after the current step."""
@@ -374,8 +358,6 @@ class World(VirtualTime):
         timeout_s = TIMEOUT_S if wanted.timeout_s is None else wanted.timeout_s
         timeout_us = int(timeout_s * SECOND_US) if wanted.messages else 0
         self.at(timeout_us, host, self._time_out, question)
-
-    # -------------------------------------------------------------- messages
 
     def _send(self, question: Question, number: int, message: Message, key: Any) -> None:
         if self.meter is not None:
@@ -456,8 +438,6 @@ class World(VirtualTime):
             answer = refusal(ask, answer)
         self.resume(question.host, question.process, answer)
 
-    # -------------------------------------------------------------- silence
-
     def _await(self, question: Question) -> None:
         """Start the timeout of an Ask.
 
@@ -495,8 +475,6 @@ class World(VirtualTime):
             self._go_on(question, Unreachable(f"{address} gave no answer in time"))
         else:
             self._go_on(question, question.replies)
-
-    # -------------------------------------------------------------- for people
 
     def tell(self, text: str) -> None:
         """Add a line to the trace, if it is readable."""

@@ -1,0 +1,116 @@
+"""New."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+KEEP_SHARE_MAX = 0.1
+"""At most this part of a small disk is kept free."""
+
+WARN_SHARE = 0.05
+
+WARN_BYTES_MAX = 2 << 30
+"""A warning appears if less than this part of the disk is free, or less than this many bytes on a
+large one, and always below twice the space that is kept free."""
+
+AGAIN_FACTOR = 1.25
+
+
+class DiskSpace(NamedTuple):
+    """The space of one file system."""
+
+    total_bytes: int
+    free_bytes: int
+
+
+def measure(folder: Path) -> DiskSpace:
+    """The space of the folder's disk. Raises OSError, also if nothing can be written there: a disk
+    becomes read-only after an error, and a folder vanishes with its mount."""
+    found = os.statvfs(folder)
+    if not os.access(folder, os.W_OK):
+        raise OSError(errno.EROFS, "it is read-only")
+    return DiskSpace(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
+
+
+class DiskRoom:
+    """The disks of some folders. Safe to use from many threads.
+
+    Args:
+        keep_mb: MiB that are kept free.
+        measure: returns the space of a folder's disk.
+    """
+
+    def __init__(
+        self,
+        folders: Sequence[Path],
+        keep_mb: int,
+        measure: Callable[[Path], DiskSpace] = measure,
+    ) -> None:
+        self._folders = folders
+        self._keep_bytes = keep_mb << 20
+        self._measure = measure
+        self._full: frozenset[Path] = frozenset()
+
+    def refusal(self, more_bytes: int = 0) -> str:
+        """Why new data of this size is refused, or ""."""
+        for folder in self._folders:
+            try:
+                disk = self._measure(folder)
+            except OSError as error:
+                return (
+                    f"nothing can be written to {folder}: {error.strerror}; see that its disk is "
+                    "mounted and in order, then restart this node"
+                )
+            keep_bytes = self._kept_free(disk)
+            if folder in self._full:
+                keep_bytes = int(AGAIN_FACTOR * keep_bytes)
+            if disk.free_bytes - more_bytes < keep_bytes and more_bytes:
+                return (
+                    f"{_mb(more_bytes)} do not fit on the disk of {folder}: {_mb(disk.free_bytes)} "
+                    f"are free, of which the node keeps {_mb(keep_bytes)}"
+                )
+            if disk.free_bytes < keep_bytes:
+                self._full |= {folder}
+                return (
+                    f"the disk of {folder} is full: {_mb(disk.free_bytes)} are free, and the node "
+                    f"accepts no new data below {_mb(keep_bytes)}; release jobs, or delete files"
+                )
+            self._full -= {folder}
+        return ""
+
+    def shortage(self) -> str:
+        """A warning about disks that are full or nearly full, or ""."""
+        if refusal := self.refusal():
+            return refusal
+        for folder in self._folders:
+            disk = self._disk(folder)
+            warn_bytes = min(int(WARN_SHARE * disk.total_bytes), WARN_BYTES_MAX)
+            if disk.free_bytes < max(warn_bytes, 2 * self._kept_free(disk)):
+                return f"the disk of {folder} is nearly full: {_mb(disk.free_bytes)} are free"
+        return ""
+
+    def free_bytes(self) -> int:
+        """Free bytes of the disk that has the least."""
+        return min(self._disk(folder).free_bytes for folder in self._folders)
+
+    def check(self, more_bytes: int = 0) -> None:
+        """Raise OSError if no new data of this size is taken."""
+        if refusal := self.refusal(more_bytes):
+            raise OSError(refusal)
+
+    def _disk(self, folder: Path) -> DiskSpace:
+        try:
+            return self._measure(folder)
+        except OSError:  # as refusal says
+            return DiskSpace(0, 0)
+
+    def _kept_free(self, disk: DiskSpace) -> int:
+        return min(self._keep_bytes, int(KEEP_SHARE_MAX * disk.total_bytes))
+
+
+def _mb(size_bytes: int) -> str:
+    return f"{size_bytes / (1 << 20):,.0f} MiB"

@@ -1,0 +1,307 @@
+"""New."""
+
+from __future__ import annotations
+
+import functools
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.pieces import Pieces
+from map_reduce.blocks.store import BlockIndex, has_digest
+from map_reduce.errors import BlockCorruptError, BlockMissingError
+from map_reduce.messages import BlockRef
+from map_reduce.messages.identifiers import (
+    DIGEST_BYTES,
+    PIECE_BYTES,
+    new_digest,
+)
+from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
+from map_reduce.util.lazy import Log
+
+log = Log(__name__)
+PART = ".part"
+SET_ASIDE = "set-aside"
+
+GIVEN_UP_S = 60.0
+"""If no piece of a block has come for this long, its space is not reserved any more."""
+
+
+class _PartialBlock(NamedTuple):
+    ref: BlockRef
+    pieces: Pieces
+
+
+class DiskBlockStore(BlockIndex):
+    """A BlockStore in a folder.
+
+    Args:
+        folder: created if missing. Only one store at a time may use it.
+        temporary: do not synchronise the folder, create it with its first file, and delete it on
+            close. On some disks, deleting a folder takes milliseconds.
+        keep_mb: MiB of its disk that large new blocks must leave free.
+
+    Raises:
+        ConfigError: the folder cannot be created or written.
+    """
+
+    def __init__(self, folder: Path, *, temporary: bool, keep_mb: int = 0) -> None:
+        super().__init__()
+        self._folder = folder
+        self._room = DiskRoom([folder], keep_mb)
+        self._temporary = temporary
+        self._partial: dict[str, _PartialBlock] = {}
+        self._growing: dict[Path, int] = {}  # files that are being received, and their final sizes
+        self._is_made = False
+        try:
+            if folder.exists() or not temporary:
+                self._make_folder()
+                self._find_blocks()
+        except OSError as error:
+            raise cannot_keep("blocks", folder, error) from error
+
+    def _make_folder(self) -> None:
+        if not self._is_made:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._is_made = True
+
+    def _find_blocks(self) -> None:
+        delete_leftovers(self._folder)
+        for path in [*self._folder.iterdir()]:
+            if (ref := _ref_of(path)) is not None:
+                size_bytes = path.stat().st_size
+                if size_bytes == ref.size_bytes:
+                    self._refs[ref.name] = ref
+                    self._names.add(ref.name)
+                else:
+                    self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
+
+    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+        # One lock for all: pieces of 1 MiB go to the page cache in a fraction of a millisecond.
+        with self._lock:
+            if ref.name in self._refs:
+                return True
+            partial = self._partial.get(ref.name)
+            path = self._path(ref)
+            part = path.with_name(_part_name(ref))
+            if partial is None or partial.ref != ref:
+                self._make_folder()
+                if len(data) < ref.size_bytes:
+                    self._reserve(part, ref.size_bytes)
+                part.touch()  # first: if this fails, nothing is remembered
+                partial = _PartialBlock(ref, Pieces(ref.size_bytes))
+                self._partial[ref.name] = partial
+                self._names.add(ref.name)
+            partial.pieces.add(offset, len(data))
+            with open(part, "r+b") as file:
+                file.seek(offset)
+                file.write(data)
+            if not partial.pieces.complete:
+                return False
+            del self._partial[ref.name]
+            if digest_of_file(part) != ref.digest:
+                self._names.discard(ref.name)
+                part.unlink()
+                raise BlockCorruptError(f"the bytes received for block {ref.name} are damaged")
+            self._sync(part)
+            part.rename(path)
+            self._sync(self._folder)
+            self._add(ref)
+            return True
+
+    def adopt_file(self, ref: BlockRef, path: Path) -> None:
+        target = self._path(ref)
+        self._make_folder()
+        try:
+            path.rename(target)
+        except OSError:  # another file system
+            part = target.with_name(_part_name(ref))
+            with _deleted_on_failure(part):
+                with self._lock:
+                    self._reserve(part, path.stat().st_size)
+                copy_file(path, part)
+            part.rename(target)
+            path.unlink()
+        if ref.digest:  # not a map output, which can be made again
+            self._sync(target)
+            self._sync(self._folder)
+        with self._lock:
+            self._add(ref)
+
+    def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
+        part = self._path(ref).with_name(_part_name(ref))
+        self._make_folder()
+        if len(data) > PIECE_BYTES:
+            with self._lock:
+                self._reserve(part, len(data))
+        # Buffered: otherwise a short write raises no error.
+        with _deleted_on_failure(part), open(part, "wb") as file:
+            file.write(data)
+        self.adopt_file(ref, part)
+
+    def _reserve(self, part: Path, size_bytes: int) -> None:
+        """Create a file that is about to grow, and reserve its space. Call with the lock held.
+
+        Raises:
+            OSError: with the other files that grow, it would take space that is kept free.
+        """
+        missing_bytes = size_bytes
+        for path, final_bytes in [*self._growing.items()]:
+            try:
+                found = path.stat()
+            except FileNotFoundError:  # complete by now, or deleted
+                del self._growing[path]
+            else:
+                if time.time() - found.st_mtime < GIVEN_UP_S:
+                    missing_bytes += max(0, final_bytes - found.st_size)
+        self._room.check(missing_bytes)
+        part.touch()
+        self._growing[part] = size_bytes
+
+    def bytes_of(self, name: str) -> bytes | None:
+        return None
+
+    def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
+        path = self.path_of(name)
+        try:
+            if path is None:
+                raise FileNotFoundError
+            with open(path, "rb", buffering=0) as file:
+                file.seek(offset)
+                return file.read(length_bytes), os.fstat(file.fileno()).st_size
+        except FileNotFoundError:
+            raise BlockMissingError(f"there is no block {name} here") from None
+
+    def path_of(self, name: str) -> Path | None:
+        with self._lock:
+            ref = self._refs.get(name)
+        return None if ref is None else self._path(ref)
+
+    def knows(self, name: str) -> bool:
+        """Whether the store has the block or a part of it."""
+        with self._lock:
+            return name in self._refs or name in self._partial
+
+    def verify(self, name: str) -> BlockRef | None:
+        with self._lock:
+            ref = self._refs.get(name)
+        if ref is None or not has_digest(ref):
+            return None
+        try:
+            if digest_of_file(self._path(ref)) == ref.digest:
+                return None
+            what = "its data does not match its checksum"
+        except FileNotFoundError:
+            what = "its file is gone"
+        except OSError as error:
+            what = f"its file cannot be read: {error.strerror}"
+        with self._lock:
+            if self._refs.get(name) is not ref:
+                return None  # deleted meanwhile
+            del self._refs[name]
+            if name not in self._partial:
+                self._names.discard(name)
+            self._changed(name)
+            self._set_aside(ref, what)
+        return ref
+
+    def usage(self) -> tuple[int, int]:
+        with self._lock:
+            return len(self._refs), sum(ref.size_bytes for ref in self._refs.values())
+
+    def close(self) -> None:
+        if self._temporary and self._is_made:
+            remove(self._folder)
+
+    def _add(self, ref: BlockRef) -> None:
+        self._refs[ref.name] = ref
+        self._names.add(ref.name)
+        if ref.digest:
+            self._changed(ref.name)
+
+    def _remove(self, name: str) -> None:
+        whole, partial = self._refs.pop(name, None), self._partial.pop(name, None)
+        self._names.discard(name)
+        if whole is not None:
+            self._path(whole).unlink(missing_ok=True)
+            if whole.digest:
+                self._changed(name)
+        if partial is not None:
+            self._path(partial.ref).with_name(_part_name(partial.ref)).unlink(missing_ok=True)
+
+    def _set_aside(self, ref: BlockRef, what: str) -> None:
+        path, folder = self._path(ref), self._folder / SET_ASIDE
+        try:
+            folder.mkdir(exist_ok=True)
+            path.replace(folder / path.name)
+        except OSError as error:
+            log.error(
+                "block %s is damaged (%s); could not move %s: %s", ref.name, what, path, error
+            )
+        else:
+            log.error("block %s is damaged (%s); %s is now in %s", ref.name, what, path, folder)
+
+    def _sync(self, path: Path) -> None:
+        """Return once the disk has the file's bytes or the folder's names."""
+        if not self._temporary:
+            sync_path(path)
+
+    def _path(self, ref: BlockRef) -> Path:
+        return self._folder / _file_name(ref)
+
+
+@contextmanager
+def _deleted_on_failure(part: Path) -> Iterator[None]:
+    """Leave no part of a file behind, for example on a disk that is full."""
+    try:
+        yield
+    except OSError:
+        part.unlink(missing_ok=True)
+        raise
+
+
+def delete_leftovers(folder: Path) -> None:
+    """Delete files that a node can't use after a restart: unfinished ones, and map outputs.
+
+    Raises:
+        OSError: a file cannot be deleted.
+    """
+    for path in [*folder.iterdir()] if folder.exists() else []:
+        ref = _ref_of(path)
+        if path.name.endswith(PART) or (ref is not None and not ref.digest):
+            path.unlink()
+
+
+def digest_of_file(path: Path) -> bytes:
+    """The digest of a file's bytes, read in pieces."""
+    digest = new_digest()
+    with open(path, "rb", buffering=0) as file:
+        while piece := file.read(PIECE_BYTES):
+            digest.update(piece)
+    return digest.digest()
+
+
+@functools.lru_cache(maxsize=1024)
+def _file_name(ref: BlockRef) -> str:
+    return f"{ref.digest.hex()}-{ref.size_bytes}-{quote(ref.name, safe='')}"
+
+
+def _part_name(ref: BlockRef) -> str:
+    return _file_name(ref) + PART
+
+
+def _ref_of(path: Path) -> BlockRef | None:
+    """The block in a file, by the file's name; None for other files."""
+    digest, _, rest = path.name.partition("-")
+    size, _, name = rest.partition("-")
+    if not (name and size.isdigit() and len(digest) in (0, 2 * DIGEST_BYTES)):
+        return None
+    try:
+        return BlockRef(unquote(name), int(size), bytes.fromhex(digest))
+    except ValueError:
+        return None

@@ -1,0 +1,230 @@
+"""New."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from map_reduce.blocks.anti_entropy import Send
+from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.inventory import Arc, Inventory
+from map_reduce.errors import ClusterError, ProtocolError, Refused
+from map_reduce.messages import (
+    BlockRef,
+    EndedJob,
+    FindSuccessor,
+    Message,
+    MissingBlocks,
+    Route,
+    WhichMissing,
+    identifier_bytes,
+)
+from map_reduce.messages.identifiers import Member, in_arc
+from map_reduce.ring.lookup import lookup, replica_group
+from map_reduce.transport import Ask, Procedure
+
+ASKED_MAX = 256
+"""Blocks in one request: about 30 kB."""
+
+
+class Missing(NamedTuple):
+    """A member's answer about some blocks.
+
+    Attributes:
+        refs: blocks that it lacks and would take.
+        different: blocks that it cannot take, because it has other bytes under their name.
+        surplus: blocks that it has, and may delete.
+        ended: jobs of these blocks that it knows as deleted.
+    """
+
+    refs: frozenset[BlockRef]
+    different: frozenset[BlockRef]
+    surplus: frozenset[BlockRef]
+    ended: tuple[EndedJob, ...]
+
+    @property
+    def uncounted(self) -> frozenset[BlockRef]:
+        """The blocks of which the member has no lasting copy."""
+        return self.refs | self.different | self.surplus
+
+
+class MovePlan(NamedTuple):
+    """The steps to take with blocks that belong elsewhere, or before leaving.
+
+    Attributes:
+        ended: deleted jobs of which blocks are here: delete these blocks, too.
+        sends: blocks to offer to others, most urgent first.
+        problems: why work remains after this plan; empty means that none does.
+        discards: blocks that this member need not keep.
+        waiting_helps: before leaving, whether any member said what it lacks, or none was known that
+            could be asked, which passes when the ring has settled.
+    """
+
+    ended: tuple[EndedJob, ...] = ()
+    sends: tuple[Send, ...] = ()
+    problems: tuple[str, ...] = ()
+    discards: tuple[BlockRef, ...] = ()
+    waiting_helps: bool = False
+
+
+class _Holding(NamedTuple):
+    """The blocks that this member holds of one arc, and the arc's owner with its successors."""
+
+    refs: tuple[BlockRef, ...]
+    line: tuple[Member, ...]
+
+
+def answer_missing(
+    inventory: Inventory, deletions: Deletions, surplus: Collection[str], message: WhichMissing
+) -> MissingBlocks:
+    """A member's immediate answer to WhichMissing. Deleted blocks do not count as missing.
+
+    Args:
+        surplus: names of the blocks that it has marked.
+    """
+    missing, different, marked = [], [], []
+    for number, ref in enumerate(message.refs):
+        held = inventory.named(ref.name)
+        if held is not None and held != ref:
+            different.append(number)
+        elif held is None and deletions.of(ref.name) is None:
+            missing.append(number)
+        elif held is not None and ref.name in surplus:
+            marked.append(number)
+    ended = deletions.among(message.refs)
+    return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
+
+
+def missing_at(peer: Member, refs: Sequence[BlockRef]) -> Procedure[Missing]:
+    """The blocks of ``refs`` that the peer lacks.
+
+    Raises:
+        ClusterError: the peer does not answer, or refuses.
+    """
+    missing: set[BlockRef] = set()
+    different: set[BlockRef] = set()
+    surplus: set[BlockRef] = set()
+    ended: dict[EndedJob, None] = {}
+    for first in range(0, len(refs), ASKED_MAX):
+        batch = refs[first : first + ASKED_MAX]
+        reply: Message = yield Ask(peer, WhichMissing(tuple(batch)))
+        if not isinstance(reply, MissingBlocks):
+            raise Refused(f"{peer} did not say which blocks it has: {reply}")
+        numbers = (*reply.missing, *reply.different, *reply.surplus)
+        if any(not 0 <= number < len(batch) for number in numbers):
+            raise ProtocolError(f"{peer} answered about blocks that it was not asked for")
+        missing.update(batch[number] for number in reply.missing)
+        different.update(batch[number] for number in reply.different)
+        surplus.update(batch[number] for number in reply.surplus)
+        ended.update(dict.fromkeys(reply.ended))
+    return Missing(frozenset(missing), frozenset(different), frozenset(surplus), tuple(ended))
+
+
+def plan_strays(
+    me: Member,
+    inventory: Inventory,
+    deletions: Deletions,
+    surplus: set[str],
+    *,
+    replicas: int,
+) -> Procedure[MovePlan]:
+    """The plan for blocks that are here but belong elsewhere, or nowhere.
+
+    Args:
+        surplus: names of the blocks that this member has marked, as it reports them to others. At
+            the end, it contains the plan's discards, and must do so until they are deleted.
+    """
+    everything = inventory.refs(Arc(me.identifier, me.identifier))
+    ended = dict.fromkeys(deletions.among(everything))  # blocks that arrived after their job's end
+    discards: list[BlockRef] = []
+    sends: list[Send] = []
+    problems: list[str] = []
+    for refs, line in (yield from _holdings(me, inventory, problems)):
+        group = replica_group(line, replicas)
+        if me in group:
+            continue
+        confirmed = set(refs) if len(group) == replicas else set()
+        surplus.update(ref.name for ref in confirmed)
+        for peer in group:
+            try:
+                missing = yield from missing_at(peer, refs)
+            except ClusterError as error:
+                problems.append(str(error))
+                confirmed.clear()
+                continue
+            ended.update(dict.fromkeys(missing.ended))
+            confirmed -= missing.uncounted
+            if peer == group[0]:
+                sends += [Send(ref, peer) for ref in refs if ref in missing.refs]
+        discards += [ref for ref in refs if ref in confirmed]
+        surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
+        if len(confirmed) < len(refs):
+            kept = len(refs) - len(confirmed)
+            problems.append(
+                f"{kept} blocks stay on this node until all nodes of their group have them"
+            )
+    return MovePlan(tuple(ended), tuple(sends), tuple(problems), tuple(discards))
+
+
+def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[MovePlan]:
+    """The blocks to send before leaving, so that no copy will be missing."""
+    ended: dict[EndedJob, None] = {}
+    anybody = False
+    ranked: list[tuple[int, Send]] = []
+    problems: list[str] = []
+    for refs, line in (yield from _holdings(me, inventory, problems)):
+        holders = dict.fromkeys(refs, 0)
+        lacking: list[Send] = []
+        answered = 0
+        others = [member for member in line if member != me]
+        if not others:
+            anybody = True
+            problems.append(f"no other node is known that could store {len(refs)} blocks")
+        for peer in replica_group(others, len(line)):
+            if answered == replicas:
+                break
+            try:
+                missing = yield from missing_at(peer, refs)
+            except ClusterError as error:
+                problems.append(str(error))
+                continue
+            answered += 1
+            anybody = True
+            ended.update(dict.fromkeys(missing.ended))
+            lacking += [Send(ref, peer) for ref in refs if ref in missing.refs]
+            for ref in refs:
+                holders[ref] += ref not in missing.uncounted
+        ranked += [(holders[send.ref], send) for send in lacking]
+    ranked.sort(key=lambda each: each[0])
+    sends = tuple(send for _, send in ranked)
+    return MovePlan(tuple(ended), sends, tuple(problems), waiting_helps=anybody)
+
+
+def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:
+    """The blocks of ``inventory`` by arc, clockwise; errors are added to ``problems``."""
+    found = []
+    waiting = deque(inventory.clockwise(me.identifier))
+    while waiting:
+        place = waiting[0][0]
+        try:
+            owner = (yield from lookup(place, [me]))[0]
+        except ClusterError as error:
+            problems.append(str(error))
+            break  # a member that cannot find one owner will not find the next
+        line: tuple[Member, ...] = ()
+        try:
+            route = yield Ask(owner, FindSuccessor(identifier_bytes(place)))
+        except ClusterError as error:
+            problems.append(str(error))
+        else:
+            if isinstance(route, Route) and route.owns and route.members[:1] == (owner,):
+                line = route.members
+            else:
+                problems.append(f"{owner} has not finished joining the ring")
+        refs = [waiting.popleft()[1]]
+        while waiting and in_arc(place, waiting[0][0], owner.identifier):
+            refs.append(waiting.popleft()[1])
+        if line:
+            found.append(_Holding(tuple(refs), line))
+    return found

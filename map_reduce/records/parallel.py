@@ -1,0 +1,258 @@
+"""New."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import select
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Generic, TypeVar
+
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import Message
+from map_reduce.messages.blocks import (
+    Replica,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.transport import Posted
+from map_reduce.transport.peers import Peers
+from map_reduce.transport.threads import LaneCall, Lanes
+
+P = TypeVar("P", Member, Replica)
+PER_PEER_MAX = 4
+
+
+class Parallel:
+    """Asks many peers at once. Safe to use from many threads.
+
+    Args:
+        name: of the threads.
+        here: an address whose requests this process answers at once, so that a thread would cost
+            more than it saves.
+        place_of: returns where to ask a peer; by default, its address.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        name: str,
+        *,
+        threads_max: int,
+        here: Address | None = None,
+        place_of: Callable[[Member | Replica], Address] | None = None,
+    ) -> None:
+        self._place_of = place_of or _address_of
+        self._peers = peers
+        self._here = here
+        self._lanes = Lanes(name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX)
+        self._lock = threading.Lock()
+        self._unread: list[Posted] = []  # whose replies nobody waits for
+
+    def ask(
+        self,
+        messages: Mapping[P, Message],
+        timeout_s: float,
+        enough: Callable[[dict[P, Message]], bool],
+        *,
+        for_all: bool = False,
+    ) -> dict[P, Message]:
+        """The replies that came before they were enough, complete, or out of time.
+
+        Later replies are dropped. ``for_all``: send all requests, even if there are enough replies
+        already.
+        """
+        gathering = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
+        inline: list[LaneCall] = []
+        elsewhere: dict[P, tuple[Address, LaneCall]] = {}
+        for peer, message in messages.items():
+            place = self._place_of(peer)
+            call: LaneCall = partial(self._ask, gathering, peer, place, message, timeout_s)
+            if place == self._here or len(messages) == 1:
+                inline.append(call)
+            else:
+                elsewhere[peer] = place, call
+        posted: dict[P, Posted] = {}
+        try:
+            if not self._post(posted, messages, elsewhere, timeout_s):
+                self._read_in_threads(gathering, posted, elsewhere)
+            for call in inline:
+                call()
+            self._read(gathering, posted, elsewhere)
+        except BaseException:  # Ctrl-C, too, must not leave connections behind
+            _drop(posted.values())
+            raise
+        if not gathering.wait(timeout_s):
+            self._peers.note_silence(timeout_s)  # the threads that ask notice it later
+        return gathering.replies
+
+    def close(self) -> None:
+        """Send no more requests, and return when the running ones have ended."""
+        self._lanes.close()
+        with self._lock:
+            unread, self._unread = self._unread, []
+        _drop(unread)
+
+    def _post(
+        self,
+        posted: dict[P, Posted],
+        messages: Mapping[P, Message],
+        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+        timeout_s: float,
+    ) -> bool:
+        """Send each request over a quiet connection. False if there was none for a peer."""
+        self._read_late_ones()
+        for peer, (place, _) in elsewhere.items():
+            letter = self._peers.post(place, messages[peer], timeout_s)
+            if letter is None:
+                return False
+            posted[peer] = letter
+        return True
+
+    def _read(
+        self,
+        gathering: _Replies[P],
+        posted: dict[P, Posted],
+        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+    ) -> None:
+        """Read replies until there are enough, or time is over."""
+        if not posted:
+            return
+        poller = select.poll()
+        senders = {letter.fileno(): peer for peer, letter in posted.items()}
+        for number in senders:
+            poller.register(number, select.POLLIN)
+        while senders and not gathering.over and gathering.left_s:
+            for number, _ in poller.poll(math.ceil(1000 * gathering.left_s)):
+                poller.unregister(number)
+                peer = senders.pop(number)
+                if not self._take(gathering, peer, posted.pop(peer)):
+                    rest = {one: elsewhere[one] for one in posted}
+                    rest[peer] = elsewhere[peer]
+                    self._read_in_threads(gathering, posted, rest)
+                    return
+        with self._lock:
+            self._unread += posted.values()
+        posted.clear()
+
+    def _read_late_ones(self) -> None:
+        """Read the replies that have come since nobody waits for them, to use their connections."""
+        with self._lock:
+            unread, self._unread = self._unread, []
+        if not unread:
+            return
+        poller = select.poll()
+        for letter in unread:
+            poller.register(letter, select.POLLIN)
+        ready = {number for number, _ in poller.poll(0)}
+        late = []
+        for letter in unread:
+            if letter.fileno() in ready or letter.deadline <= time.monotonic():
+                with contextlib.suppress(ClusterError):
+                    self._peers.read(letter)
+            else:
+                late.append(letter)
+        with self._lock:
+            self._unread += late
+
+    def _take(self, gathering: _Replies[P], peer: P, letter: Posted) -> bool:
+        """Read a reply that has come. False if the connection has ended instead."""
+        try:
+            gathering.take(peer, self._peers.read(letter))
+        except Unreachable:
+            return False
+        except ClusterError:  # another cluster, or nonsense: no answer
+            gathering.take(peer, None)
+        return True
+
+    def _read_in_threads(
+        self,
+        gathering: _Replies[P],
+        posted: dict[P, Posted],
+        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+    ) -> None:
+        """Read the replies to posted requests in threads, and send the other requests there."""
+        for peer, (place, call) in elsewhere.items():
+            letter = posted.pop(peer, None)
+            if letter is not None:
+                call = partial(self._take_or_ask, gathering, peer, letter, call)
+            self._lanes.run(place, call)
+
+    def _take_or_ask(self, gathering: _Replies[P], peer: P, letter: Posted, call: LaneCall) -> bool:
+        return not self._take(gathering, peer, letter) and call()
+
+    def _ask(
+        self,
+        gathering: _Replies[P],
+        peer: P,
+        place: Address,
+        message: Message,
+        timeout_s: float,
+    ) -> bool:
+        if not gathering.open:
+            return False
+        try:
+            reply = self._peers.send(place, message, timeout_s)
+        except ClusterError:  # unreachable, another cluster, or nonsense: no answer
+            gathering.take(peer, None)
+        else:
+            gathering.take(peer, reply)
+        return False
+
+
+def _drop(letters: Iterable[Posted]) -> None:
+    for letter in letters:
+        letter.drop()
+
+
+def _address_of(peer: Member | Replica) -> Address:
+    return peer.address
+
+
+class _Replies(Generic[P]):
+    """The replies to one question."""
+
+    def __init__(
+        self,
+        asked: int,
+        enough: Callable[[dict[P, Message]], bool],
+        timeout_s: float,
+        *,
+        for_all: bool,
+    ) -> None:
+        self._until_s = time.monotonic() + timeout_s
+        self._for_all = for_all
+        self._changed = threading.Condition()
+        self._missing = asked
+        self._enough: Callable[[dict[P, Message]], bool] = enough
+        self.replies: dict[P, Message] = {}
+        self.over = asked == 0
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._until_s - time.monotonic())
+
+    @property
+    def open(self) -> bool:
+        """Whether requests should still be sent."""
+        return (self._for_all or not self.over) and time.monotonic() < self._until_s
+
+    def take(self, peer: P, reply: Message | None) -> None:
+        with self._changed:
+            if self.over:
+                return
+            self._missing -= 1
+            if reply is not None:
+                self.replies[peer] = reply
+            if self._missing == 0 or (reply is not None and self._enough(self.replies)):
+                self.over = True
+                self._changed.notify_all()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Whether there were enough replies in time."""
+        with self._changed:
+            enough = self._changed.wait_for(lambda: self.over, timeout_s)
+            self.over = True
+            return enough

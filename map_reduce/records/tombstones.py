@@ -1,0 +1,67 @@
+"""New."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from map_reduce.records.paxos import Held
+from map_reduce.records.repair_plan import Now
+
+TOMBSTONE_KEPT_S = 24 * 3600.0
+
+LOOK_S = 6 * 3600.0
+"""How often a node asks whether a record that it holds was deleted in its absence."""
+
+NAMES_KEPT_S = 30 * 24 * 3600
+
+NAMES_MAX = 100_000
+"""Buried names remembered: about 10 MB."""
+
+
+class Burials:
+    """Decides when this node checks whether a record was deleted.
+
+    Args:
+        now_s: monotonic seconds.
+        draw: a random number, evenly from 0 to 1.
+    """
+
+    def __init__(self, now_s: Now, draw: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._draw = draw
+        self._due_s: dict[str, tuple[bool, float]] = {}
+
+    def due(self, held: Held) -> bool:
+        """Whether to read the record; the caller buries it if a tombstone is committed."""
+        if held.state is None:
+            return False
+        now_s, deleted = self._now_s(), held.state.deleted
+        noted = self._due_s.get(held.name)
+        if noted is None or noted[0] != deleted:
+            wait_s = TOMBSTONE_KEPT_S if deleted else LOOK_S * self._draw()
+            self._due_s[held.name] = deleted, now_s + wait_s
+            return False
+        if now_s < noted[1]:
+            return False
+        self._due_s[held.name] = deleted, now_s + LOOK_S * (0.5 + self._draw())
+        return True
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Forget all other names."""
+        for name in self._due_s.keys() - set(names):
+            del self._due_s[name]
+
+
+def forgettable(all_held: Iterable[Held], now_s: int, names_max: int = NAMES_MAX) -> list[str]:
+    """The buried names that need not be remembered any longer.
+
+    ``now_s``: seconds since 1970, because names outlive restarts.
+    """
+    buried = sorted(
+        ((held.buried_s, held.name) for held in all_held if held.buried_s), reverse=True
+    )
+    return [
+        name
+        for place, (buried_s, name) in enumerate(buried)
+        if place >= names_max or now_s - buried_s > NAMES_KEPT_S
+    ]

@@ -1,0 +1,96 @@
+"""New."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.steps import (
+    Steps,
+    in_one,
+)
+from map_reduce.messages import (
+    AdoptJob,
+    Answer,
+    AttemptReport,
+    AttemptsRunning,
+    CancelJob,
+    CheckFunctions,
+    GetCheck,
+    GetJob,
+    GetTasks,
+    Message,
+    OrderAttempts,
+    ReleaseJob,
+    ReportAttempts,
+    SubmitJob,
+    WatchJobs,
+)
+from map_reduce.transport.peers import answer_each
+
+RequestTable = dict[type[Message], Callable[[Any], Any]]
+"""The handler for each kind of request. It returns the answer; in the simulators, a handler that
+uses the disk returns steps that do so in virtual time."""
+
+SIGNS_OF_LIFE_INTERVAL_S = 0.25
+
+
+class Round(NamedTuple):
+    """What a node does again and again.
+
+    Args:
+        pause_s: returns the time until the next round.
+    """
+
+    steps: Callable[[], Steps[None]]
+    pause_s: Callable[[], float]
+
+
+class JobsHere(NamedTuple):
+    """The part of a node that deals with jobs: its own, and its attempts at those of others."""
+
+    masters: Masters
+    attempts: Attempts
+
+    def answers(self) -> RequestTable:
+        masters, attempts = self.masters, self.attempts
+
+        def hear(report: AttemptReport | AttemptsRunning) -> Answer:
+            return masters.of(job_of(report)).hear(report)
+
+        return {
+            SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
+            GetJob: lambda m: masters.of(m.job_id).status(m),
+            GetTasks: lambda m: masters.of(m.job_id).tasks(m),
+            CancelJob: lambda m: masters.cancel(m.job_id),
+            ReleaseJob: masters.release,
+            ReportAttempts: lambda m: answer_each(m.reports, hear),
+            AttemptsRunning: hear,
+            OrderAttempts: attempts.ordered,
+            WatchJobs: masters.watched,
+            AdoptJob: attempts.adopt,
+            CheckFunctions: attempts.check,
+            GetCheck: lambda m: attempts.verdict(m.check_id),
+        }
+
+    def rounds(self) -> Mapping[str, Round]:
+        masters, watcher = self.masters, self.masters.watcher
+        return {
+            "signs": Round(self._keep_house, lambda: SIGNS_OF_LIFE_INTERVAL_S),
+            "watch": Round(partial(in_one, watcher.step), lambda: watcher.pause_s),
+            "ticks": Round(partial(in_one, masters.tick), lambda: masters.tick_s),
+        }
+
+    def _keep_house(self) -> Steps[None]:
+        yield from self.attempts.signs_of_life()
+        self.masters.forget_expired()
+        self.masters.tell_of_ends()
+
+    def end(self, job_id: str, blocks: bool) -> None:
+        """Forget an ended job; with ``blocks``, its data is no longer needed either."""
+        self.attempts.end_job(job_id, blocks=blocks)
+        self.masters.over(job_id, blocks=blocks)

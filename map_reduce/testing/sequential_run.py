@@ -1,0 +1,80 @@
+"""New."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from typing import Any
+
+from map_reduce.counters import telling
+from map_reduce.errors import shortened
+from map_reduce.testing.input_records import InputRecord, read_records
+from map_reduce.util.ordering import in_order
+
+
+def sequential(
+    data: Any,
+    map: Callable[..., Any],
+    reduce: Callable[..., Any],
+    combine: Callable[..., Any] | None = None,
+    *,
+    sort: bool = False,
+    sort_values: bool | Callable[[Any], Any] = False,
+) -> dict[Any, Any]:
+    """Run a job in this process, in one loop.
+
+    Args:
+        data: any input of ``startup``: items, a mapping, files, a data frame, a job or a dataset.
+        combine: if given, called once for each key. A correct combiner does not change the result.
+        sort: whether results are in the order of keys.
+        sort_values: whether reduce gets sorted values; or a function that returns their sort key.
+
+    Raises:
+        InputError: the data cannot be read; the message names the file.
+        Exception: what the functions raise.
+
+    >>> sequential(["a b", "b"], lambda n, line: [(w, 1) for w in line.split()],
+    ...            lambda word, counts: sum(counts))
+    {'a': 1, 'b': 2}
+    """
+    with closing(read_records(data)) as records:
+        return run_loop(records, map, reduce, combine, sort, sort_values)
+
+
+def run_loop(
+    records: Iterable[InputRecord],
+    map: Callable[..., Any],
+    reduce: Callable[..., Any],
+    combine: Callable[..., Any] | None,
+    sort: bool = False,
+    sort_values: bool | Callable[[Any], Any] = False,
+) -> dict[Any, Any]:
+    groups: dict[Any, list[Any]] = {}
+    origin = None
+    with telling(lambda: origin):
+        for record in records:
+            origin = record.origin
+            for k, v in map(record.key, record.value):
+                groups.setdefault(k, []).append(v)
+    if combine is not None:
+        groups = {k: [combine(k, values)] for k, values in groups.items()}
+    if sort_values is not False:
+        by = None if sort_values is True else sort_values
+        groups = {k: in_order(values, by) for k, values in groups.items()}
+    return {k: reduce(k, groups[k]) for k in (in_order(groups) if sort else groups)}
+
+
+SHOWN_MAX = 5
+
+
+def difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:
+    """Describe the missing, surplus and wrong keys, with some of their names."""
+    absent = [key for key in expected if key not in result]
+    surplus = [key for key in result if key not in expected]
+    wrong = [key for key in expected if key in result and result[key] != expected[key]]
+    parts = []
+    for what, keys in (("absent", absent), ("not to be there", surplus), ("wrong", wrong)):
+        if keys:
+            shown = ", ".join(shortened(repr(key)) for key in keys[:SHOWN_MAX])
+            parts.append(f"{len(keys)} keys {what}: {shown}")
+    return "; ".join(parts)

@@ -1,0 +1,159 @@
+"""New."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.counters import counting
+from map_reduce.job import Job, MapFunction, ReduceFunction
+from map_reduce.messages import InlineItems
+from map_reduce.shipping.functions import pickle_functions_by_value
+from map_reduce.shipping.items import pickle_items, unpickle
+from map_reduce.testing.input_records import copy_records, read_records
+from map_reduce.testing.sequential_run import difference, run_loop
+from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
+from map_reduce.testing.simulator.run import JobVerdict, carry_out
+from map_reduce.testing.simulator.work import UserWork
+
+
+class Simulated(NamedTuple):
+    """A job that gave the right result with every seed.
+
+    Attributes:
+        result: the result of the job.
+        runs: the number of seeds.
+        faults: deaths, pauses and partitions, in all runs together.
+        takeovers: how often a node has begun to replace a silent master.
+        attempts: number of attempts that began, including those that died with their nodes.
+    """
+
+    result: dict[Any, Any]
+    runs: int
+    faults: int
+    takeovers: int
+    attempts: int
+
+
+def simulate(
+    data: Any,
+    map: MapFunction,
+    reduce: ReduceFunction,
+    combine: ReduceFunction | None = None,
+    *,
+    sort: bool = False,
+    sort_values: bool | Callable[[Any], Any] = False,
+    seeds: Iterable[int] = range(200),
+) -> Simulated:
+    """Run a job once for each seed on a simulated cluster, and compare with :func:`sequential`.
+
+    A seed decides the number of nodes (three to six), the number of tasks, and the faults: masters
+    and other nodes die, nodes pause, pairs of nodes cannot reach each other, and messages are lost
+    or arrive twice.
+
+    Args:
+        data: any input of ``startup``. It is read once, and has to fit in memory.
+        sort, sort_values: as for ``startup``; the order of results is compared, too.
+        seeds: the job runs once for each seed.
+
+    Raises:
+        AssertionError: with one of the seeds, the result or a counter differs (counters are only
+            compared without a combiner), or the job ended in another way. The message has the
+            faults, and how to run that seed again.
+        FunctionError, InputTypeError: the functions or the data cannot be sent to nodes.
+        Exception: what the functions raise in the sequential run.
+    """
+    job = _Job(data, Job(map, reduce, combine, sort=sort, sort_values=sort_values))
+    runs = faults = takeovers = attempts = 0
+    for seed in seeds:
+        plan = draw_plan(seed)
+        outcome = job.run(plan)
+        if outcome.violation is not None:
+            raise AssertionError(job.told(plan, outcome.violation))
+        runs += 1
+        faults += len(plan.acts)
+        takeovers += outcome.takeovers
+        attempts += outcome.attempts
+    return Simulated(job.expected, runs, faults, takeovers, attempts)
+
+
+class _Job:
+    def __init__(
+        self,
+        data: Any,
+        job: Job,
+    ) -> None:
+        records = list(read_records(data, keep=True))
+        self._records = copy_records(records)
+        # Pickled before they run here, so that their state after the run is not sent.
+        self._functions = pickle_functions_by_value(job)
+        with counting() as counted:
+            self.expected = run_loop(
+                records, job.map, job.reduce, job.combine, job.sort, job.sort_values
+            )
+        self._sorts = job.sort
+        self._counters = None if job.combine else dict(counted)
+        self._cuts: dict[int, tuple[InlineItems, ...]] = {}
+
+    def run(self, plan: JobPlan) -> JobVerdict:
+        with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder:
+            load = partial(unpickle, self._functions)
+            return carry_out(plan, UserWork(load, self._cut, self._judge, Path(folder)))
+
+    def _cut(self, splits: int) -> Sequence[InlineItems]:
+        if splits not in self._cuts:
+            size = max(1, -(-len(self._records) // splits))
+            starts = range(0, len(self._records), size)
+            self._cuts[splits] = tuple(map(partial(self._split, size), starts))
+        return self._cuts[splits]
+
+    def _split(self, size: int, start: int) -> InlineItems:
+        items = self._records[start : start + size]
+        return InlineItems(pickle_items(items, start), len(items), start, True, picked=True)
+
+    def _judge(self, parts: list[bytes], counters: dict[str, int]) -> str | None:
+        result: dict[Any, Any] = {}
+        for part in parts:
+            keys, values = unpickle(part)
+            result.update(zip(keys, values, strict=True))
+        if result != self.expected:
+            told = difference(result, self.expected)
+            return f"the answer is not that of the sequential run: {told}"
+        if self._sorts and repr(list(result)) != repr(list(self.expected)):
+            return "the results are not in the order of keys"
+        if self._counters is not None and counters != self._counters:
+            told = difference(counters, self._counters)
+            return f"the counters are not those of the sequential run: {told}"
+        return None
+
+    def told(self, plan: JobPlan, violation: str) -> str:
+        """Describe the failure, the smallest set of faults that still causes it, and how to repeat
+        it."""
+        lines = [f"seed {plan.seed}: {_said(violation)}"]
+        if (still := self.run(plan.keeping(())).violation) is not None:
+            lines.append(f"so it is where nothing happens to the nodes: {_said(still)}")
+        else:
+            kept = plan.keeping(shrink(len(plan.acts), partial(self._fails, plan)))
+            lines += [f"with no more faults than these it fails, too, on {kept.nodes} nodes:"]
+            lines += [f"  {act}" for act in kept.acts] + ["  messages lost"] * bool(kept.loss)
+        lines.append(f"again: simulate(..., seeds=[{plan.seed}])")
+        if not os.environ.get("PYTHONHASHSEED") and sys.flags.hash_randomization:
+            lines.append(
+                "(to the letter with PYTHONHASHSEED=0 in both runs: keys are spread by their "
+                "hashes, which this process has drawn)"
+            )
+        return "\n".join(lines)
+
+    def _fails(self, plan: JobPlan, some: list[int]) -> bool:
+        return self.run(plan.keeping(some)).violation is not None
+
+
+def _said(violation: str) -> str:
+    """Remove the number of the judge's rule."""
+    return re.sub(r"^J\d: ", "", violation)

@@ -1,0 +1,87 @@
+"""New."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.messages import (
+    AttemptId,
+    BlockRef,
+    JobSpec,
+)
+from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.records.record import Birth
+from map_reduce.testing.simulator.work import SimulatedWork
+from map_reduce.testing.simulator.world import (
+    VirtualProcess,
+    World,
+)
+
+
+class BegunAttempt(msgspec.Struct):
+    """An attempt that has begun, for the judge."""
+
+    attempt: AttemptId
+    node: int
+    began_s: float
+    ended_s: float | None = None
+    failed: bool = False
+    found_useless: bool = False  # map outputs that it had
+    bounds: bytes | None = None  # of the partitions, as sent to a map
+    records: range = range(0)  # the records that a map kept in the end
+
+
+@dataclass
+class SimulatedCluster:
+    """The state that all nodes of a run share: the job, and notes about it."""
+
+    world: World
+    work: SimulatedWork
+    spec: Any = None
+    birth: Birth | None = None
+    listed: Callable[[], tuple[NodeSlots, ...]] = tuple
+    runs: list[BegunAttempt] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
+    takeovers: int = 0
+    heavy: bool = False  # attempts give back records that they have not begun
+    backups: bool = False  # slow tasks get a second attempt
+
+    def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
+        scheduler = JobScheduler(spec, **settings)
+        self.takeovers += scheduler.epoch > 1
+        return scheduler
+
+    def members(self) -> tuple[Member, ...]:
+        """Return the members of the ring; all nodes agree on them."""
+        return tuple(node.member for node in self.listed())
+
+    def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]:
+        """As in ``RingAround``, like the next two. The first node owns every place, and no block
+        is ever lost."""
+        yield from ()
+        return self.members()
+
+    def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]:
+        yield from ()
+        return self.blocks[ref.name]
+
+    def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]:
+        yield from ()
+        return self.hold(name, data)
+
+    def hold(self, name: str, data: bytes) -> BlockRef:
+        self.blocks[name] = data
+        return self.ref_of(name)
+
+    def ref_of(self, name: str) -> BlockRef:
+        return BlockRef(name, len(self.blocks[name]), b"")
+
+    def refs(self) -> tuple[BlockRef, ...]:
+        return tuple(map(self.ref_of, self.blocks))

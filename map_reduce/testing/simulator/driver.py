@@ -1,0 +1,175 @@
+"""New."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from map_reduce.jobs.steps import (
+    Crew,
+    FetchBlock,
+    PutFile,
+    Steps,
+    StoreBlock,
+    TakeTurn,
+    Wish,
+)
+from map_reduce.messages import (
+    BlockRef,
+)
+from map_reduce.messages.blocks import (
+    GetRecord,
+    GetReplica,
+    RecordHeld,
+    ReplicaIs,
+)
+from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
+from map_reduce.records.steps import (
+    ChangeRecord,
+    FindOwners,
+    FindReplicas,
+    FindSilent,
+    ForgetRecord,
+    MoveRecord,
+    ReadRecord,
+    RecordSteps,
+    SeeReplicas,
+)
+from map_reduce.testing.simulator.world import (
+    TIMEOUT_S,
+    Draws,
+    Host,
+    VirtualProcess,
+)
+from map_reduce.transport import Ask, translated
+from map_reduce.transport.effects import AskAll, Sleep
+
+T = TypeVar("T")
+
+TURN_S = 0.001
+"""Pause between two checks whether another process's turn is over."""
+
+BACK_OFF_US = 5_000
+BACK_OFF_US_MAX = 500_000
+
+
+class RingAround(Protocol):
+    """The ring around a node: owners of places, and blocks."""
+
+    def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]: ...
+
+    def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]: ...
+
+    def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]: ...
+
+
+class VirtualDriver:
+    """The driver of one host; its processes end with the host.
+
+    Args:
+        timeout_s: limit for each request to replicas.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        proposer: Proposer,
+        around: RingAround,
+        draws: Draws,
+        *,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
+        self.proposer = proposer
+        self._host = host
+        self._around = around
+        self._draws = draws
+        self._timeout_s = timeout_s
+
+    def start(self, crew: Crew, steps: Steps[None]) -> None:
+        self._host.world.begin(self._host, self.carry_out(steps))
+
+    def finish(self, steps: Steps[T]) -> T:
+        """Run steps that ask for nothing, because this call must not wait."""
+        try:
+            wish = next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError(f"{wish} takes its time")
+
+    def close(self) -> None:
+        """Do nothing: the node's processes end with it."""
+
+    def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
+        return translated(steps, self._grant)
+
+    def _grant(self, wish: Wish) -> VirtualProcess[Any]:
+        proposer, around = self.proposer, self._around
+        match wish:
+            case ChangeRecord(record, change, within_s):
+                return (yield from self.settle(proposer.compare_and_set(record, change), within_s))
+            case ReadRecord(record, within_s):
+                return (yield from self.settle(proposer.read(record), within_s))
+            case MoveRecord(record, members, within_s):
+                return (yield from self.settle(proposer.reconfigure(record, members), within_s))
+            case ForgetRecord(record):
+                proposer.forget(record)
+            case TakeTurn(turn):
+                while not turn.acquire(blocking=False):
+                    yield Sleep(TURN_S)
+            case Ask() | AskAll() | Sleep():
+                return (yield wish)
+            case FindOwners(place):
+                return (yield from around.owners(place))
+            case FetchBlock(ref):
+                return (yield from around.fetch_block(ref))
+            case StoreBlock(name, data):
+                return (yield from around.store_block(name, data))
+            case PutFile(ref, path):
+                yield from around.store_block(ref.name, Path(path).read_bytes())
+                Path(path).unlink()
+            case FindSilent(record):
+                replicas = proposer.known(record).members
+                ask_all = {one: GetRecord(record.name, one.identity) for one in replicas}
+                replies = yield AskAll(ask_all, self._timeout_s)
+                return tuple(
+                    one.address for one in replicas if not isinstance(replies.get(one), RecordHeld)
+                )
+            case FindReplicas(nodes):
+                found = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
+                return {
+                    node: reply.replica
+                    for node, reply in found.items()
+                    if isinstance(reply, ReplicaIs)
+                }
+            case SeeReplicas(replicas):
+                seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
+                return {
+                    one: reply.replica if isinstance(reply, ReplicaIs) else None
+                    for one, reply in seen.items()
+                }
+        return None
+
+    def settle(
+        self, procedure: RecordProcedure[T], within_s: float = float("inf")
+    ) -> VirtualProcess[T]:
+        """Run a procedure of the proposer. When the time is over, no more nodes are asked, as in a
+        real node (``records/service.py``)."""
+        until_s = self._host.world.now_s() + within_s
+        return translated(procedure, partial(self._ask_replicas, until_s))
+
+    def _ask_replicas(
+        self, until_s: float, wanted: AskAll | BackOff
+    ) -> VirtualProcess[dict[Any, Any]]:
+        left_s = until_s - self._host.world.now_s()
+        if left_s <= 0:
+            return {}
+        if isinstance(wanted, AskAll):
+            found: dict[Any, Any]
+            found = yield wanted._replace(timeout_s=min(self._timeout_s, left_s))
+            return found
+        most_us = min(BACK_OFF_US << min(wanted.attempt, 10), BACK_OFF_US_MAX)
+        yield Sleep(min(self._draws.within(0, most_us) / 1_000_000, left_s))
+        return {}

@@ -1,0 +1,126 @@
+"""New."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from map_reduce.messages import (
+    AttemptId,
+    Failed,
+    MapOutput,
+    MapWork,
+    Rest,
+    Running,
+    StartAttempt,
+    WholeWork,
+)
+from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
+from map_reduce.testing.simulator.world import (
+    Draws,
+    Host,
+    VirtualProcess,
+)
+from map_reduce.transport.effects import Sleep
+from map_reduce.workers.protocol import Assignment, Made, matches
+
+WORK_MS = (40, 900)
+
+SHARE_MS = (20, 200)
+"""With heavy records, an attempt gives back its remaining records after this time."""
+
+RECORD_S = 0.05
+
+
+class SimulatedPool:
+    """The ``WorkerPool`` for one life of a node. The run decides what attempts do."""
+
+    def __init__(self, cluster: SimulatedCluster, node: Host, draws: Draws, slots: int) -> None:
+        self.slots = slots
+        self._cluster = cluster
+        self._node = node
+        self._draws = draws
+        self._waiting: list[Assignment] = []
+        self._running: dict[AttemptId, BegunAttempt] = {}
+
+    def submit(self, task: Assignment) -> None:
+        self._waiting.append(task)
+        self._fill_slots()
+
+    def stop(self, job_id: str, *further: str | int) -> None:
+        self._waiting = [
+            given for given in self._waiting if not matches(given.order.attempt, job_id, *further)
+        ]
+        for attempt in [one for one in self._running if matches(one, job_id, *further)]:
+            del self._running[attempt]
+        self._fill_slots()
+
+    def running(self) -> tuple[Running, ...]:
+        return tuple(Running(attempt, 0, 0) for attempt in self._running)
+
+    def busy(self) -> int:
+        return len(self._running) + len(self._waiting)
+
+    def close(self) -> None:
+        """Do nothing: running attempts end with the node."""
+
+    def _fill_slots(self) -> None:
+        while self._waiting and len(self._running) < self.slots:
+            given = self._waiting.pop(0)
+            order = given.order
+            run = BegunAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
+            if isinstance(order.work, MapWork):
+                run.bounds = order.work.bounds
+            self._running[order.attempt] = run
+            self._cluster.runs.append(run)
+            self._cluster.world.begin(self._node, self._run(given, run))
+
+    def _run(self, given: Assignment, run: BegunAttempt) -> VirtualProcess[None]:
+        does, rest = yield from self._share(given, run)
+        outcome = self._cluster.work.outcome(does, self._node.number)
+        made: Made = None
+        if isinstance(outcome, MapOutput):
+            outcome, made = msgspec.structs.replace(outcome, rest=rest), b""
+        yield Sleep(self._draws.within(*WORK_MS) / 1000)
+        if self._running.get(run.attempt) is run:  # otherwise it was stopped
+            del self._running[run.attempt]
+            run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
+            run.found_useless = isinstance(outcome, Failed) and bool(outcome.lost_sources)
+            given.ended(outcome, made)
+            self._fill_slots()
+
+    def _share(
+        self, given: Assignment, run: BegunAttempt
+    ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
+        """Return the work of the attempt, perhaps after it has given back some records."""
+        order, rest = given.order, None
+        work = order.work
+        if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
+            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            if self._running.get(run.attempt) is run:
+                given.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))  # slow keys
+        if not isinstance(work, MapWork | WholeWork):
+            return order, None
+        if isinstance(work, WholeWork):
+            bounds = self._cluster.spec.bounds
+            mapping = MapWork(work.split, work.partitions, bounds, patience_s=work.patience_s)
+        else:
+            mapping = work
+        total = self._cluster.work.records(work.split)
+        end = total if mapping.last is None else min(mapping.last, total)
+        run.records = range(mapping.first, end)
+        gives = self._cluster.heavy and math.isfinite(work.patience_s)
+        while gives and len(run.records) > 1 and self._draws.chance(0.7):
+            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            if self._running.get(run.attempt) is not run:
+                break
+            at = run.records[self._draws.within(1, len(run.records) - 1)]
+            known = self._draws.within(at, run.records.stop)
+            rest = Rest(at, known, 10 * (at - mapping.first), RECORD_S, 0.0)
+            run.records = range(mapping.first, at)
+            given.gave_back(rest)
+        if rest is None:
+            return order, None
+        mapping = msgspec.structs.replace(mapping, last=rest.first)
+        return msgspec.structs.replace(order, work=mapping), rest

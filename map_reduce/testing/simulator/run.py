@@ -1,0 +1,255 @@
+"""New."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from map_reduce.errors import ClusterError
+from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
+from map_reduce.jobs.scheduling.tasks import NodeSlots
+from map_reduce.messages import (
+    Done,
+    OutputPart,
+)
+from map_reduce.messages.blocks import (
+    RecordState,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.records.lease import Lease
+from map_reduce.records.record import Birth
+from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
+from map_reduce.testing.simulator.node import SimulatedNode
+from map_reduce.testing.simulator.plan import TROUBLE_S, JobFault, JobPlan
+from map_reduce.testing.simulator.work import SimulatedWork
+from map_reduce.testing.simulator.world import (
+    SECOND_US,
+    Draws,
+    Network,
+    World,
+    in_silence,
+)
+
+PATIENCE_S = 60.0
+
+CANCEL_S_MAX = 1.5
+"""After this time the master knows that the job must end, if no fault happens."""
+
+RECOVERY_S = 8.0
+"""After this time another master is at work, after any fault."""
+
+LATENCY_US = (1_000, 30_000)
+
+NOTICED_S = 1.5
+"""After this time the other nodes' lists no longer contain a dead node."""
+
+
+class JobVerdict(NamedTuple):
+    """The outcome of a run."""
+
+    violation: str | None
+    events: int
+    seconds: float  # in virtual time
+    takeovers: int
+    attempts: int
+    digest: str  # of the trace
+    lines: tuple[str, ...] = ()  # of a readable trace
+
+
+class JobRun:
+    """A run of a plan.
+
+    Args:
+        cluster: what the nodes share. ``simulation/jobs/checks.py`` has one that checks J1.
+    """
+
+    def __init__(
+        self,
+        plan: JobPlan,
+        work: SimulatedWork,
+        *,
+        readable: bool = False,
+        cluster: type[SimulatedCluster] = SimulatedCluster,
+    ) -> None:
+        self.plan = plan
+        draws = Draws(plan.seed, "job network")
+        self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
+        addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
+        self.world = World(addresses, self.network, readable=readable)
+        self.cluster = cluster(
+            self.world, work, listed=self.listed, heavy=plan.heavy, backups=not plan.calm
+        )
+        self.nodes = [
+            SimulatedNode(self.cluster, number, plan.slots, Draws(plan.seed, f"node {number}"))
+            for number in range(plan.nodes)
+        ]
+        for node in self.nodes:
+            self.world.place(node)
+        self.gone_s: dict[int, float] = {}
+        self.cancelled_s: float | None = None  # when a node agreed to cancel the job
+        self.judged = False  # after this there are no more faults
+        members = tuple(node.replica for node in self.nodes[:5])
+        self.cluster.birth = birth = Birth(b"about", b"nonce", members)
+        self.cluster.spec = work.spec(birth, plan)
+        self.specification = self.cluster.hold(
+            birth.name, msgspec.msgpack.encode(self.cluster.spec)
+        )
+        for node in self.nodes:
+            node.masters.watcher.changed(birth.name)
+
+    def listed(self) -> tuple[NodeSlots, ...]:
+        """Return the nodes, as all nodes see them: dead ones disappear after a while."""
+        return tuple(
+            NodeSlots(node.member, self.plan.slots)
+            for node in self.nodes
+            if node.up or self.world.now_s() < self.gone_s[node.number]
+        )
+
+    def run(self) -> JobVerdict:
+        plan, world = self.plan, self.world
+        for act in plan.acts:
+            world.at(act.at_us, None, self._do, act)
+        world.after(TROUBLE_S + 7, self.network.heal)
+        if plan.submitted:
+            self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
+        world.run((TROUBLE_S + 7 + PATIENCE_S) * SECOND_US, self._is_over)
+        self.judged = True
+        self.network.heal()
+        return JobVerdict(
+            self._violation(),
+            world.trace.events,
+            world.now_s(),
+            self.cluster.takeovers,
+            len(self.cluster.runs),
+            world.trace.digest(),
+            tuple(world.trace.lines or ()),
+        )
+
+    def _do(self, act: JobFault) -> None:
+        world, (number, *others) = self.world, act.nodes
+        node = self._master() if number < 0 else self.nodes[number]
+        if node is None or not node.up or self.judged:
+            return
+        if act.kind in ("crash", "vanish"):
+            node.up, node.vanished = False, act.kind == "vanish"
+            self.gone_s[node.number] = world.now_s() + NOTICED_S
+            world.after(NOTICED_S, self._tell_masters)
+        elif act.kind == "cancel":
+            if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
+                self.cancelled_s = world.now_s()
+        elif act.kind == "pause":
+            node.pause(act.duration_us)
+        elif others != [node.number]:
+            self.network.part(node.number, *others)
+            world.at(act.duration_us, None, self.network.join, node.number, *others)
+
+    def _master(self) -> SimulatedNode | None:
+        masters = [node for node in self.nodes if node.up and node.jobs.leads]
+        return masters[-1] if masters else None
+
+    def _tell_masters(self) -> None:
+        for node in self.nodes:
+            self.world.at(0, node, self._tell, node)
+
+    def _tell(self, node: SimulatedNode) -> None:
+        node.masters.nodes_changed(self.listed())
+
+    def _is_over(self) -> bool:
+        return bool(self.cluster.problems) or all(n.jobs.over for n in self.nodes if n.up)
+
+    def _violation(self) -> str | None:
+        if self.cluster.problems:
+            return f"J1: {self.cluster.problems[0]}"
+        ending = self._ending()
+        if ending is None:
+            return f"J3: the job has not ended after {self.world.now_s():.0f} s"
+        if (problem := self._not_cancelled()) is not None:
+            return f"J7: {problem}"
+        if self.cancelled_s is not None and ending.progress.phase == "cancelled":
+            return None if self._is_over() else "J5: a node does not know that the job has ended"
+        if ending.failure is not None:
+            return f"J2: the job has failed: {ending.failure.message}"
+        if (problem := self.cluster.work.wrong(ending)) is not None:
+            return f"J2: {problem}"
+        if not self._is_over():
+            return "J5: a node does not know that the job has ended"
+        if (problem := self._told_otherwise()) is not None:
+            return f"J6: {problem}"
+        only_masters_die = self.plan.calm and self.cancelled_s is None
+        if only_masters_die and (problem := self._run_again()) is not None:
+            return f"J4: {problem}"
+        return None
+
+    def _ending(self) -> JobEnd | None:
+        """Return the end of the job, as its record shows it to a new reader."""
+        found: list[JobEnd | None] = []
+        node = next(node for node in self.nodes if node.up)
+        assert self.cluster.birth is not None
+        record = self.cluster.birth.record()
+
+        def looked(state: RecordState | None, error: ClusterError | None) -> None:
+            payload = b"" if state is None else Lease.decode(state.value).payload
+            found.append(JobState.decode(payload).ending if payload else None)
+
+        node.paused_until_us = 0
+        driver = node.driver
+        node.run(driver.settle(driver.proposer.read(record), PATIENCE_S), looked)
+        self.world.run(self.world.now_us + 30 * SECOND_US, lambda: bool(found))
+        ending = found[0] if found else None
+        if ending is None:
+            return None
+        parts = ending.parts
+        if ending.parts_ref is not None:
+            parts = decode_parts(self.cluster.blocks[ending.parts_ref.name])
+        parts = tuple(map(self._with_bytes, parts))
+        return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
+
+    def _with_bytes(self, part: OutputPart) -> OutputPart:
+        """Return the part with its bytes, if they are in a block of the ring."""
+        if part.ref is None or part.ref.name not in self.cluster.blocks:
+            return part
+        data = self.cluster.blocks[part.ref.name]
+        return msgspec.structs.replace(part, inline=data, ref=None)
+
+    def _not_cancelled(self) -> str | None:
+        cancelled_s, acts = self.cancelled_s, self.plan.acts
+        asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
+        if cancelled_s is None or not any(self.nodes[number].up for number in asked):
+            return None
+        ends_us = [act.at_us + act.duration_us for act in acts if act.kind != "cancel"]
+        recovered_s = max(ends_us) / SECOND_US + RECOVERY_S if ends_us else 0.0
+        last_s = max(cancelled_s, recovered_s) + CANCEL_S_MAX
+        late = [run for run in self.cluster.runs if run.began_s > last_s]
+        return f"cancelled at {cancelled_s:g} s, and {late[0].attempt} began" if late else None
+
+    def _told_otherwise(self) -> str | None:
+        bounds = {run.bounds for run in self.cluster.runs if run.bounds is not None}
+        return (
+            f"maps had the bounds {sorted(bounds)}" if bounds - {self.cluster.spec.bounds} else None
+        )
+
+    def _run_again(self) -> str | None:
+        dead = {node.number for node in self.nodes if not node.up}
+        useless = len({run.attempt.epoch for run in self.cluster.runs if run.found_useless})
+        runs: dict[tuple[int, int], list[BegunAttempt]] = {}
+        for run in self.cluster.runs:
+            for record in run.records:
+                runs.setdefault((run.attempt.task, record), []).append(run)
+        for (split, record), attempts in runs.items():
+            alive = [run for run in attempts if run.node not in dead and not run.failed]
+            if len(alive) > 1 + useless:
+                when = ", ".join(f"{r.attempt} in epoch {r.attempt.epoch}" for r in attempts)
+                return f"record {record} of split {split} was mapped again: {when}"
+        return None
+
+
+def carry_out(
+    plan: JobPlan,
+    work: SimulatedWork,
+    *,
+    readable: bool = False,
+    cluster: type[SimulatedCluster] = SimulatedCluster,
+) -> JobVerdict:
+    with in_silence():
+        return JobRun(plan, work, readable=readable, cluster=cluster).run()
