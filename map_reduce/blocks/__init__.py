@@ -1,4 +1,4 @@
-"""Store and read blocks, and move them between nodes.
+"""Stores immutable blocks on the ring, and keeps enough copies of them.
 
 A block is immutable bytes under a name, with their digest; it is sent in pieces (``transfer.py``).
 The procedures decide, and yield an effect for everything that involves stored bytes or time. So
@@ -30,14 +30,15 @@ exclusive or of its blocks' digests, so arcs can begin and end anywhere and foll
 
 **Deleted blocks do not come back.** A job's blocks are deleted everywhere at its end. A member that
 missed the deletion would distribute them again by the rules above. So every member remembers for a
-day which jobs it was told to delete (``transfer.py``), and says so to members that ask.
+day which jobs were deleted (``deletions.py``), and says so to members that ask.
 
 Read in this order::
 
-    transfer.py    how a block moves; the first rule, how two members find their differences
-    keeper.py      the second and the third rule, and when one member applies the rules
-    service.py     blocks as a client or a node reads and writes them; repair.py drives the keeper
-
-Pure code plans; ``repair_plan.py`` decides what to move and delete, and its driver does it:
-``repair.py`` at a bounded rate, or the simulator.
+    effects.py, transfer.py          how one block is stored, read and copied
+    service.py                       the same for a client or a node, over real connections
+    store.py                         where a node keeps blocks; also disk_store.py, tiered_store.py
+    inventory.py, anti_entropy.py    the first rule: how two members find their differences
+    handoff.py                       the second and the third rule
+    repair_plan.py                   when one member applies the rules
+    repair.py                        executes these decisions on a node, at a bounded rate
 """

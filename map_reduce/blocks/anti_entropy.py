@@ -1,4 +1,19 @@
-"""Compares the blocks of neighbouring nodes by digests of their arcs."""
+"""Plans the transfers that make a replica group hold the same blocks in an arc.
+
+The owner of the arc makes the plan::
+
+    predecessor        owner      2nd      3rd          it asks each of the others for the
+    ────●─────────────────●────────●────────●─────▶     difference, fetches all that it lacks, and
+         (    its arc     ]                              sends each one the blocks still missing
+
+A block that several members lack is fetched once and sent once to each: no byte moves needlessly.
+
+**Two members find their differences by digests.** The asker sends an arc and its digest there. The
+other member answers that its own is equal; or lists its blocks, if they are few; or cuts the arc
+into parts and returns the digest of each, and the asker continues with the parts that differ. If
+one of n blocks differs, that takes about log(n) / log(256) requests; if one side has nothing, about
+one for each hundred blocks.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +46,14 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Ask, Procedure
+
+LISTED_MAX = 256
+"""Blocks listed in one answer: about 30 kB."""
+
+PARTS_MAX = 256
+
+ASKS_MAX = 100_000
+"""Requests of one comparison: enough for about 10 million blocks."""
 
 
 class Fetch(NamedTuple):
@@ -91,30 +114,21 @@ def _plan(
 ) -> ArcPlan:
     wanted: dict[str, BlockRef] = {}
     sources: dict[BlockRef, list[Member]] = {}
-    tell: dict[tuple[Member, EndedJob], None] = {}
+    notices: dict[tuple[Member, EndedJob], None] = {}
     for peer, (_, only_there) in differences.items():
         for ref in only_there:
             ended = deletions.of(ref.name)
             if ended is not None:
-                tell[peer, ended] = None
+                notices[peer, ended] = None
             elif wanted.setdefault(ref.name, ref) == ref:  # of two different puts, the first
                 sources.setdefault(ref, []).append(peer)
     sends = []
     for peer, (only_here, only_there) in differences.items():
-        there = {ref.name for ref in only_there}
+        remote_names = {ref.name for ref in only_there}
         sends += [Send(ref, peer) for ref in only_here if deletions.of(ref.name) is None]
-        sends += [Send(ref, peer) for ref in sources if ref.name not in there]
+        sends += [Send(ref, peer) for ref in sources if ref.name not in remote_names]
     fetches = tuple(Fetch(ref, tuple(peers)) for ref, peers in sources.items())
-    return ArcPlan(tuple(tell), fetches, tuple(sends), problems)
-
-
-LISTED_MAX = 256
-"""Blocks listed in one answer: about 30 kB."""
-
-PARTS_MAX = 256
-
-ASKS_MAX = 100_000
-"""Requests of one comparison: enough for about 10 million blocks."""
+    return ArcPlan(tuple(notices), fetches, tuple(sends), problems)
 
 
 class Difference(NamedTuple):
@@ -150,29 +164,29 @@ def difference(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[Differ
         Refused: the peer refuses; for example, because it is leaving.
         ProtocolError: the peer's answers make no sense.
     """
-    here: list[BlockRef] = []
-    there: list[BlockRef] = []
+    local: list[BlockRef] = []
+    remote: list[BlockRef] = []
     todo = [arc]
     for _ in range(ASKS_MAX):
         if not todo:
             break
         part = todo.pop()
-        mine = inventory.digest(part)
+        digest = inventory.digest(part)
         ends = (identifier_bytes(part.after), identifier_bytes(part.upto))
-        reply = yield Ask(peer, CompareArc(*ends, mine))
+        reply = yield Ask(peer, CompareArc(*ends, digest))
         if isinstance(reply, ArcBlocks):
-            here += inventory.refs(part)
-            there += [ref for ref in reply.refs if _is_block_of(part, ref)]
+            local += inventory.refs(part)
+            remote += [ref for ref in reply.refs if _is_block_of(part, ref)]
         elif isinstance(reply, ArcParts):
             todo += _differing(peer, part, reply, inventory)
         elif not isinstance(reply, ArcEqual):
             raise Refused(f"{peer} did not compare its blocks: {reply}")
     if todo:
         raise ProtocolError(f"{peer}: comparing blocks found no end in {ASKS_MAX} requests")
-    named_there = {ref.name for ref in there}
+    remote_names = {ref.name for ref in remote}
     return Difference(
-        tuple(ref for ref in here if ref.name not in named_there),
-        tuple(ref for ref in there if inventory.named(ref.name) is None),
+        tuple(ref for ref in local if ref.name not in remote_names),
+        tuple(ref for ref in remote if inventory.named(ref.name) is None),
     )
 
 

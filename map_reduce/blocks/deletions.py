@@ -1,4 +1,13 @@
-"""New."""
+"""Remembers deleted jobs, so that repair does not bring their blocks back.
+
+A master notifies every node once that a job has ended. A node that was paused or cut off then still
+holds copies, and would give them to others as missing blocks. So each node remembers the deletions,
+and reports them to every node that offers it such a block.
+
+Nodes remember this for a day (``KEPT_S``), and over restarts if they have a data folder. A node
+that was away for longer can bring back the blocks of an ended job, and so can one whose neighbours
+lost their memory in a restart. That takes room but harms no job, because ids are never used again.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,7 @@ JOBS_MAX = 100_000
 
 
 class Deletions:
-    """The deletions that one node was told.
+    """The deletions of jobs that one node knows of.
 
     Args:
         now_s: monotonic seconds.
@@ -34,42 +43,42 @@ class Deletions:
         self._jobs: dict[str, tuple[float, bool]] = {}  # in order of their first note
 
     def note(self, ended: EndedJob, age_s: float = 0.0) -> bool:
-        """Remember a deletion that was told ``age_s`` seconds ago; return whether it is news."""
-        _, all_of_it = self._jobs.get(ended.job_id, (0.0, None))
-        self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_of_it))
+        """Remember a deletion that was reported ``age_s`` seconds ago; return whether it is new."""
+        _, all_blocks = self._jobs.get(ended.job_id, (0.0, None))
+        self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_blocks))
         self._forget_old()
-        return all_of_it is None or (ended.blocks and not all_of_it)
+        return all_blocks is None or (ended.blocks and not all_blocks)
 
     def of(self, name: str) -> EndedJob | None:
         """The deletion that covers a block of this name, if any."""
-        noted_s, all_of_it = self._jobs.get(names.job_of(name), (0.0, None))
-        if all_of_it is None or self._now_s() - noted_s > KEPT_S:
+        noted_s, all_blocks = self._jobs.get(names.job_of(name), (0.0, None))
+        if all_blocks is None or self._now_s() - noted_s > KEPT_S:
             return None
-        if not (all_of_it or names.is_only_for_running(name)):
+        if not (all_blocks or names.is_only_for_running(name)):
             return None
-        return EndedJob(names.job_of(name), all_of_it)
+        return EndedJob(names.job_of(name), all_blocks)
 
     def is_over(self, job_id: str) -> bool:
-        """Whether this node was told that the job has ended."""
+        """Whether this node knows that the job has ended."""
         return self.of(names.functions(job_id)) is not None
 
     def is_forgotten(self, job_id: str) -> bool:
-        """Whether this node was told that no client needs the job any more."""
+        """Whether this node knows that no client needs the job any more."""
         return self.of(names.specification(job_id)) is not None
 
-    def refusal(self, ref: BlockRef, held: BlockRef | None, me: Member) -> No | None:
-        """The reason why ``me`` must not store a block, or None. ``held``: the block that it has
+    def refusal(self, ref: BlockRef, stored: BlockRef | None, me: Member) -> No | None:
+        """The reason why ``me`` must not store a block, or None. ``stored``: the block that it has
         under this name."""
         if self.of(ref.name) is not None:
             return No(f"the job of block {ref.name} has ended, and its blocks were deleted")
-        if held not in (None, ref):
+        if stored not in (None, ref):
             return No(f"{me} has different data under the name {ref.name}")
         return None
 
     def among(self, refs: Iterable[BlockRef]) -> tuple[EndedJob, ...]:
         """The deletions that cover any of the blocks, each once."""
-        found = (self.of(ref.name) for ref in refs)
-        return tuple(dict.fromkeys(ended for ended in found if ended is not None))
+        deletions = (self.of(ref.name) for ref in refs)
+        return tuple(dict.fromkeys(ended for ended in deletions if ended is not None))
 
     def _forget_old(self) -> None:
         while self._jobs:

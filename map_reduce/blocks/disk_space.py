@@ -1,4 +1,14 @@
-"""New."""
+"""Decides by the free space of its disks whether a node accepts new data.
+
+There are two thresholds::
+
+    free space  ├─── plenty ───┤── nearly full: a warning ──┤─ full: no new blocks or tasks ─┤ 0
+                               warn                         keep
+
+The space that is kept free is for records, which are small and must not fail, and for running
+work. A full disk takes data again once a quarter more than this is free, so that the state does
+not change with every file.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +27,8 @@ WARN_BYTES_MAX = 2 << 30
 """A warning appears if less than this part of the disk is free, or less than this many bytes on a
 large one, and always below twice the space that is kept free."""
 
-AGAIN_FACTOR = 1.25
+RESUME_FACTOR = 1.25
+"""A full disk accepts data again once the space that is kept free is there this many times."""
 
 
 class DiskSpace(NamedTuple):
@@ -30,14 +41,14 @@ class DiskSpace(NamedTuple):
 def measure(folder: Path) -> DiskSpace:
     """The space of the folder's disk. Raises OSError, also if nothing can be written there: a disk
     becomes read-only after an error, and a folder vanishes with its mount."""
-    found = os.statvfs(folder)
+    status = os.statvfs(folder)
     if not os.access(folder, os.W_OK):
         raise OSError(errno.EROFS, "it is read-only")
-    return DiskSpace(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
+    return DiskSpace(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize)
 
 
 class DiskRoom:
-    """The disks of some folders. Safe to use from many threads.
+    """Watches the free space on the disks of some folders. Safe to use from many threads.
 
     Args:
         keep_mb: MiB that are kept free.
@@ -56,7 +67,7 @@ class DiskRoom:
         self._full: frozenset[Path] = frozenset()
 
     def refusal(self, more_bytes: int = 0) -> str:
-        """Why new data of this size is refused, or ""."""
+        """Return why new data of this size is refused, or "" if it is accepted."""
         for folder in self._folders:
             try:
                 disk = self._measure(folder)
@@ -67,30 +78,31 @@ class DiskRoom:
                 )
             keep_bytes = self._kept_free(disk)
             if folder in self._full:
-                keep_bytes = int(AGAIN_FACTOR * keep_bytes)
+                keep_bytes = int(RESUME_FACTOR * keep_bytes)
             if disk.free_bytes - more_bytes < keep_bytes and more_bytes:
                 return (
-                    f"{_mb(more_bytes)} do not fit on the disk of {folder}: {_mb(disk.free_bytes)} "
-                    f"are free, of which the node keeps {_mb(keep_bytes)}"
+                    f"{_mib(more_bytes)} do not fit on the disk of {folder}: "
+                    f"{_mib(disk.free_bytes)} are free, of which the node keeps {_mib(keep_bytes)}"
                 )
             if disk.free_bytes < keep_bytes:
                 self._full |= {folder}
                 return (
-                    f"the disk of {folder} is full: {_mb(disk.free_bytes)} are free, and the node "
-                    f"accepts no new data below {_mb(keep_bytes)}; release jobs, or delete files"
+                    f"the disk of {folder} is full: {_mib(disk.free_bytes)} are free, and the "
+                    f"node accepts no new data below {_mib(keep_bytes)}; release jobs, or delete "
+                    "files"
                 )
             self._full -= {folder}
         return ""
 
     def shortage(self) -> str:
-        """A warning about disks that are full or nearly full, or ""."""
+        """Return a warning about disks that are full or nearly full, or ""."""
         if refusal := self.refusal():
             return refusal
         for folder in self._folders:
             disk = self._disk(folder)
             warn_bytes = min(int(WARN_SHARE * disk.total_bytes), WARN_BYTES_MAX)
             if disk.free_bytes < max(warn_bytes, 2 * self._kept_free(disk)):
-                return f"the disk of {folder} is nearly full: {_mb(disk.free_bytes)} are free"
+                return f"the disk of {folder} is nearly full: {_mib(disk.free_bytes)} are free"
         return ""
 
     def free_bytes(self) -> int:
@@ -112,5 +124,5 @@ class DiskRoom:
         return min(self._keep_bytes, int(KEEP_SHARE_MAX * disk.total_bytes))
 
 
-def _mb(size_bytes: int) -> str:
+def _mib(size_bytes: int) -> str:
     return f"{size_bytes / (1 << 20):,.0f} MiB"

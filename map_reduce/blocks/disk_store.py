@@ -1,4 +1,19 @@
-"""New."""
+"""Keeps a node's blocks as files in a folder.
+
+A block's file holds only its bytes, so that a worker process can read it in place. The file's
+name has the rest: digest, size and the block's own name, percent-quoted. A file is written as
+``….part`` and renamed once it is complete and checked. So a name without that ending is a
+complete block, even after a crash.
+
+**Durability.** When a store is opened, it finds its blocks again. It deletes map outputs,
+which have no digest to check and can be made again. A block counts as stored only once the disk
+has it: file and folder are synchronised (``fsync``) before ``put_piece`` confirms it. In a
+temporary folder, which is deleted with its node, nothing is synchronised.
+
+**Damage.** A file whose bytes do not match the digest in its name is moved to the folder
+``set-aside`` and logged, and is no block any more. Opening the store finds wrong lengths;
+``verify`` finds the rest. People can inspect and delete the files in that folder.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +40,10 @@ from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
-PART = ".part"
+PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
 
-GIVEN_UP_S = 60.0
+RESERVATION_S = 60.0
 """If no piece of a block has come for this long, its space is not reserved any more."""
 
 
@@ -57,7 +72,7 @@ class DiskBlockStore(BlockIndex):
         self._temporary = temporary
         self._partial: dict[str, _PartialBlock] = {}
         self._growing: dict[Path, int] = {}  # files that are being received, and their final sizes
-        self._is_made = False
+        self._folder_exists = False
         try:
             if folder.exists() or not temporary:
                 self._make_folder()
@@ -66,14 +81,14 @@ class DiskBlockStore(BlockIndex):
             raise cannot_keep("blocks", folder, error) from error
 
     def _make_folder(self) -> None:
-        if not self._is_made:
+        if not self._folder_exists:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._is_made = True
+            self._folder_exists = True
 
     def _find_blocks(self) -> None:
         delete_leftovers(self._folder)
         for path in [*self._folder.iterdir()]:
-            if (ref := _ref_of(path)) is not None:
+            if (ref := _parse_file_name(path)) is not None:
                 size_bytes = path.stat().st_size
                 if size_bytes == ref.size_bytes:
                     self._refs[ref.name] = ref
@@ -153,12 +168,12 @@ class DiskBlockStore(BlockIndex):
         missing_bytes = size_bytes
         for path, final_bytes in [*self._growing.items()]:
             try:
-                found = path.stat()
+                status = path.stat()
             except FileNotFoundError:  # complete by now, or deleted
                 del self._growing[path]
             else:
-                if time.time() - found.st_mtime < GIVEN_UP_S:
-                    missing_bytes += max(0, final_bytes - found.st_size)
+                if time.time() - status.st_mtime < RESERVATION_S:
+                    missing_bytes += max(0, final_bytes - status.st_size)
         self._room.check(missing_bytes)
         part.touch()
         self._growing[part] = size_bytes
@@ -195,11 +210,11 @@ class DiskBlockStore(BlockIndex):
         try:
             if digest_of_file(self._path(ref)) == ref.digest:
                 return None
-            what = "its data does not match its checksum"
+            damage = "its data does not match its checksum"
         except FileNotFoundError:
-            what = "its file is gone"
+            damage = "its file is gone"
         except OSError as error:
-            what = f"its file cannot be read: {error.strerror}"
+            damage = f"its file cannot be read: {error.strerror}"
         with self._lock:
             if self._refs.get(name) is not ref:
                 return None  # deleted meanwhile
@@ -207,7 +222,7 @@ class DiskBlockStore(BlockIndex):
             if name not in self._partial:
                 self._names.discard(name)
             self._changed(name)
-            self._set_aside(ref, what)
+            self._set_aside(ref, damage)
         return ref
 
     def usage(self) -> tuple[int, int]:
@@ -215,7 +230,7 @@ class DiskBlockStore(BlockIndex):
             return len(self._refs), sum(ref.size_bytes for ref in self._refs.values())
 
     def close(self) -> None:
-        if self._temporary and self._is_made:
+        if self._temporary and self._folder_exists:
             remove(self._folder)
 
     def _add(self, ref: BlockRef) -> None:
@@ -234,17 +249,17 @@ class DiskBlockStore(BlockIndex):
         if partial is not None:
             self._path(partial.ref).with_name(_part_name(partial.ref)).unlink(missing_ok=True)
 
-    def _set_aside(self, ref: BlockRef, what: str) -> None:
+    def _set_aside(self, ref: BlockRef, damage: str) -> None:
         path, folder = self._path(ref), self._folder / SET_ASIDE
         try:
             folder.mkdir(exist_ok=True)
             path.replace(folder / path.name)
         except OSError as error:
             log.error(
-                "block %s is damaged (%s); could not move %s: %s", ref.name, what, path, error
+                "block %s is damaged (%s); could not move %s: %s", ref.name, damage, path, error
             )
         else:
-            log.error("block %s is damaged (%s); %s is now in %s", ref.name, what, path, folder)
+            log.error("block %s is damaged (%s); %s is now in %s", ref.name, damage, path, folder)
 
     def _sync(self, path: Path) -> None:
         """Return once the disk has the file's bytes or the folder's names."""
@@ -272,8 +287,8 @@ def delete_leftovers(folder: Path) -> None:
         OSError: a file cannot be deleted.
     """
     for path in [*folder.iterdir()] if folder.exists() else []:
-        ref = _ref_of(path)
-        if path.name.endswith(PART) or (ref is not None and not ref.digest):
+        ref = _parse_file_name(path)
+        if path.name.endswith(PART_SUFFIX) or (ref is not None and not ref.digest):
             path.unlink()
 
 
@@ -292,10 +307,10 @@ def _file_name(ref: BlockRef) -> str:
 
 
 def _part_name(ref: BlockRef) -> str:
-    return _file_name(ref) + PART
+    return _file_name(ref) + PART_SUFFIX
 
 
-def _ref_of(path: Path) -> BlockRef | None:
+def _parse_file_name(path: Path) -> BlockRef | None:
     """The block in a file, by the file's name; None for other files."""
     digest, _, rest = path.name.partition("-")
     size, _, name = rest.partition("-")

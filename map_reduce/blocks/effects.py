@@ -1,4 +1,9 @@
-"""New."""
+"""Defines the effects that block procedures yield besides those of ``transport/effects.py``.
+
+A driver executes one effect at a time, returns its answer or raises the documented error, and
+holds no lock meanwhile. "Here" is the place whose bytes it moves: a node's store, or a client's
+memory or file.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,8 @@ T = TypeVar("T")
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Read a piece of a block that is here: ``length_bytes``, or the rest of the block. -> bytes
+    """Read a piece of a block that is here. The result is ``length_bytes``, or the rest of the
+    block.
 
     Raises:
         BlockMissingError: the block is no longer here, or cannot be read.
@@ -32,7 +38,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Keep(msgspec.Struct, frozen=True):
-    """Store a piece here. -> bool: whether the block is complete and safe.
+    """Store a piece here. The result is whether the block is now complete and durable.
 
     Raises:
         BlockCorruptError: all bytes came and do not match the digest; none are kept.
@@ -45,7 +51,7 @@ class Keep(msgspec.Struct, frozen=True):
 
 
 class TakeOwn(msgspec.Struct, frozen=True):
-    """Use the copy in this node's own store, if there is an undamaged one. -> bool
+    """Use the copy in this node's own store. The result is whether there was one.
 
     Raises:
         BlockCorruptError: the copy is damaged.
@@ -55,39 +61,39 @@ class TakeOwn(msgspec.Struct, frozen=True):
 
 
 class Adopt(msgspec.Struct, frozen=True):
-    """Move the bytes that are here into this node's own store as a whole block. -> None"""
+    """Move the bytes that are here into this node's own store as a whole block."""
 
     ref: BlockRef
 
 
 class Verify(msgspec.Struct, frozen=True):
-    """Check a block here against its digest. -> BlockRef | None: the expected block if it was
-    damaged, and is now set aside."""
+    """Check a block here against its digest. If it was damaged, it is set aside, and the result is
+    its BlockRef; otherwise the result is None."""
 
     name: str
 
 
 class Discard(msgspec.Struct, frozen=True):
-    """Delete a block here. -> None"""
+    """Delete a block here."""
 
     ref: BlockRef
 
 
 class End(msgspec.Struct, frozen=True):
-    """Stop a job here, and delete its blocks. -> None"""
+    """Stop a job here, and delete its blocks."""
 
     job: EndedJob
 
 
 class KeptFirst(msgspec.Struct, frozen=True):
-    """Note that a member is the first one that keeps the block. -> None"""
+    """Notify the caller that ``member`` has stored the first copy of the block."""
 
     ref: BlockRef
     member: Member
 
 
 class Allow(msgspec.Struct, frozen=True):
-    """Wait until ``size_bytes`` bytes may be moved. -> None
+    """Wait until the rate limit allows ``size_bytes`` more bytes to be moved.
 
     Raises:
         Unreachable: no more bytes may be moved.
@@ -97,7 +103,8 @@ class Allow(msgspec.Struct, frozen=True):
 
 
 class UseDisk(NamedTuple):
-    """Returns the result of the call, which reads or writes blocks. Raises MapReduceError."""
+    """Make a call that reads or writes blocks, and resume with its result. Raises
+    MapReduceError."""
 
     call: Callable[[], Any]
 
@@ -107,4 +114,4 @@ TransferEffect = (
 )
 
 BlockProcedure = Generator[TransferEffect, Any, T]
-"""A Procedure (``transport/__init__.py``) with these effects."""
+"""A Procedure (``transport/effects.py``) with these effects."""

@@ -1,4 +1,8 @@
-"""New."""
+"""Remembers over a restart which jobs a node has deleted.
+
+Each job is a line of a file. The line is written and synchronised before the node confirms the
+deletion. Reading skips an incomplete last line, and entries that have expired.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,11 @@ from map_reduce.messages import EndedJob
 from map_reduce.messages.base import json_decoder
 from map_reduce.util.fs import cannot_keep, sync_path
 
+FILE_NAME = "ended-jobs.jsonl"
+
 
 class EndedJobs(Protocol):
-    """The jobs that a node was told to delete, stored over restarts. Used by many threads."""
+    """Stores the jobs that a node has deleted, over restarts. Safe to use from many threads."""
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
         """The jobs from before this start, and how many seconds ago each was noted."""
@@ -27,16 +33,13 @@ class EndedJobs(Protocol):
         """Return once the job is stored for the next start. Raises OSError."""
 
 
-FILE_NAME = "ended-jobs.jsonl"
-
-
 class _EndedJobLine(msgspec.Struct, frozen=True):
     at_s: float  # seconds since 1970
     job: EndedJob
 
 
 class DiskEndedJobs:
-    """EndedJobs in a data folder, which is created if missing.
+    """Keeps :class:`EndedJobs` in a file of a data folder, which is created if missing.
 
     Args:
         wall_s: seconds since 1970. If the clock was set back, entries from the future count as new.
@@ -52,7 +55,7 @@ class DiskEndedJobs:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._lines = self._read()
-            self._write_anew()
+            self._rewrite()
         except OSError as error:
             raise cannot_keep(FILE_NAME, folder, error) from error
 
@@ -61,7 +64,7 @@ class DiskEndedJobs:
         return tuple((line.job, max(0.0, now_s - line.at_s)) for line in self._lines)
 
     def add(self, job: EndedJob) -> None:
-        line = _encoded(_EndedJobLine(self._wall_s(), job))
+        line = _encode_line(_EndedJobLine(self._wall_s(), job))
         with self._lock, open(self._path, "ab") as file:
             file.write(line)
             file.flush()
@@ -71,24 +74,24 @@ class DiskEndedJobs:
         if not self._path.exists():
             return []
         oldest_s = self._wall_s() - KEPT_S
-        found = []
+        lines = []
         for text in self._path.read_bytes().splitlines():
             try:
                 line = json_decoder(_EndedJobLine).decode(text)
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 continue  # torn or damaged: this deletion is forgotten
             if line.at_s >= oldest_s:
-                found.append(line)
-        return found
+                lines.append(line)
+        return lines
 
-    def _write_anew(self) -> None:
+    def _rewrite(self) -> None:
         """Write the file without old or torn lines, so that the next entry begins a line."""
         new = self._path.with_suffix(".new")
-        new.write_bytes(b"".join(map(_encoded, self._lines)))
+        new.write_bytes(b"".join(map(_encode_line, self._lines)))
         sync_path(new)
         new.replace(self._path)
         sync_path(self._path.parent)
 
 
-def _encoded(line: _EndedJobLine) -> bytes:
+def _encode_line(line: _EndedJobLine) -> bytes:
     return msgspec.json.encode(line) + b"\n"

@@ -1,4 +1,32 @@
-"""New."""
+"""Plans the handoff of blocks that a member should no longer keep.
+
+A *stray* is a block that a member holds although it is not in the block's replica group. A member
+that leaves hands over all its blocks.
+
+For every arc of which it holds blocks, the member asks the arc's owner for its successors,
+because the owner knows the group best. Then it asks the members of the group which of the
+blocks they lack::
+
+    strays    the owner lacks it           send it there; the owner gives it to its group
+              another member lacks it      the owner sends it; keep it until then
+              all of a full group have it  delete it
+
+    leaving   the group is the first members that answer, without this one; each is sent the
+              blocks that it lacks, those with the fewest other copies first
+
+A group confirms nothing if it is not full, because its owner's list is incomplete, or if one of
+its members does not answer.
+
+While members disagree about the ring, two members can each rely on the other's copy, and with a
+few more of them, no copy would be left. So a member first marks the blocks that it wants to
+delete as *surplus*, and only then asks. A member that is asked reports its own marked blocks,
+and they count as missing. Of all members that ever deleted a copy of a block, let Z be the one
+that marked it last. The group that confirmed the block to Z answered after that, and none of
+its members had marked the block; nor did any mark it later, since Z was the last. So Z's whole
+group still has it: **no surplus copy is deleted unless as many others remain as a full group
+has**, even if members disagree about the ring. (These are Dekker's flags, with members as
+processes.)
+"""
 
 from __future__ import annotations
 
@@ -29,7 +57,7 @@ ASKED_MAX = 256
 
 
 class Missing(NamedTuple):
-    """A member's answer about some blocks.
+    """A member's answer to the question which of some blocks it lacks.
 
     Attributes:
         refs: blocks that it lacks and would take.
@@ -45,7 +73,7 @@ class Missing(NamedTuple):
 
     @property
     def uncounted(self) -> frozenset[BlockRef]:
-        """The blocks of which the member has no lasting copy."""
+        """The blocks of which the member has no copy that counts."""
         return self.refs | self.different | self.surplus
 
 
@@ -57,8 +85,8 @@ class MovePlan(NamedTuple):
         sends: blocks to offer to others, most urgent first.
         problems: why work remains after this plan; empty means that none does.
         discards: blocks that this member need not keep.
-        waiting_helps: before leaving, whether any member said what it lacks, or none was known that
-            could be asked, which passes when the ring has settled.
+        waiting_helps: before leaving, whether any member reported what it lacks, or none was known
+            that could be asked, which passes when the ring has settled.
     """
 
     ended: tuple[EndedJob, ...] = ()
@@ -85,19 +113,19 @@ def answer_missing(
     """
     missing, different, marked = [], [], []
     for number, ref in enumerate(message.refs):
-        held = inventory.named(ref.name)
-        if held is not None and held != ref:
+        stored = inventory.named(ref.name)
+        if stored is not None and stored != ref:
             different.append(number)
-        elif held is None and deletions.of(ref.name) is None:
+        elif stored is None and deletions.of(ref.name) is None:
             missing.append(number)
-        elif held is not None and ref.name in surplus:
+        elif stored is not None and ref.name in surplus:
             marked.append(number)
     ended = deletions.among(message.refs)
     return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
 
 
 def missing_at(peer: Member, refs: Sequence[BlockRef]) -> Procedure[Missing]:
-    """The blocks of ``refs`` that the peer lacks.
+    """Ask the peer which of ``refs`` it lacks.
 
     Raises:
         ClusterError: the peer does not answer, or refuses.
@@ -135,8 +163,8 @@ def plan_strays(
         surplus: names of the blocks that this member has marked, as it reports them to others. At
             the end, it contains the plan's discards, and must do so until they are deleted.
     """
-    everything = inventory.refs(Arc(me.identifier, me.identifier))
-    ended = dict.fromkeys(deletions.among(everything))  # blocks that arrived after their job's end
+    all_refs = inventory.refs(Arc(me.identifier, me.identifier))
+    ended = dict.fromkeys(deletions.among(all_refs))  # blocks that arrived after their job's end
     discards: list[BlockRef] = []
     sends: list[Send] = []
     problems: list[str] = []
@@ -170,7 +198,7 @@ def plan_strays(
 def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[MovePlan]:
     """The blocks to send before leaving, so that no copy will be missing."""
     ended: dict[EndedJob, None] = {}
-    anybody = False
+    waiting_helps = False
     ranked: list[tuple[int, Send]] = []
     problems: list[str] = []
     for refs, line in (yield from _holdings(me, inventory, problems)):
@@ -179,7 +207,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
         answered = 0
         others = [member for member in line if member != me]
         if not others:
-            anybody = True
+            waiting_helps = True
             problems.append(f"no other node is known that could store {len(refs)} blocks")
         for peer in replica_group(others, len(line)):
             if answered == replicas:
@@ -190,20 +218,20 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
                 problems.append(str(error))
                 continue
             answered += 1
-            anybody = True
+            waiting_helps = True
             ended.update(dict.fromkeys(missing.ended))
             lacking += [Send(ref, peer) for ref in refs if ref in missing.refs]
             for ref in refs:
                 holders[ref] += ref not in missing.uncounted
         ranked += [(holders[send.ref], send) for send in lacking]
-    ranked.sort(key=lambda each: each[0])
+    ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)
-    return MovePlan(tuple(ended), sends, tuple(problems), waiting_helps=anybody)
+    return MovePlan(tuple(ended), sends, tuple(problems), waiting_helps=waiting_helps)
 
 
 def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:
     """The blocks of ``inventory`` by arc, clockwise; errors are added to ``problems``."""
-    found = []
+    holdings = []
     waiting = deque(inventory.clockwise(me.identifier))
     while waiting:
         place = waiting[0][0]
@@ -226,5 +254,5 @@ def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedur
         while waiting and in_arc(place, waiting[0][0], owner.identifier):
             refs.append(waiting.popleft()[1])
         if line:
-            found.append(_Holding(tuple(refs), line))
-    return found
+            holdings.append(_Holding(tuple(refs), line))
+    return holdings

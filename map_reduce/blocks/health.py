@@ -1,4 +1,15 @@
-"""Reports whether the blocks of a ring have enough copies."""
+"""Counts, from outside the ring, the blocks that have too few copies.
+
+Every member is asked once for the number, the bytes and the digest of its blocks in each arc::
+
+    arc (a, b]      b: 12 blocks, d1    c: 12 blocks, d1    d: 12 blocks, d1     all is well
+    arc (b, c]      c: 10 blocks, d2    d: 10 blocks, d2    e:  9 blocks, d3     list these
+
+Blocks are listed and counted one by one only if the members of a replica group differ, and at most
+``COUNTED_MAX`` in total. Beyond that, the numbers alone give a minimum of missing copies. So a
+healthy ring costs one request for each member (and each ``ARCS_MAX`` arcs), however much it holds.
+The result can be slightly out of date, since blocks come and go.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +62,8 @@ class ArcHealth(NamedTuple):
 
 
 class Health(NamedTuple):
-    """The whole ring; ``problems`` are members that could not be asked and count as empty."""
+    """The state of the blocks of a ring. ``problems`` names the members that could not be asked;
+    they count as empty."""
 
     arcs: tuple[ArcHealth, ...]
     problems: tuple[str, ...]
@@ -81,76 +93,81 @@ def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
 
 
 def health(members: Sequence[Member], *, replicas: int) -> Procedure[Health]:
-    """The copies on a ring of these members, which are in ring order."""
+    """Count the copies on a ring of these members, which are in ring order."""
     arcs = [
         Arc(members[number - 1].identifier, member.identifier)
         for number, member in enumerate(members)
     ]
-    held: dict[Member, tuple[ArcSummary, ...]] = {}
+    summaries_by_member: dict[Member, tuple[ArcSummary, ...]] = {}
     problems: list[str] = []
     for member in members:
         try:
-            held[member] = yield from _summaries(member, arcs)
+            summaries_by_member[member] = yield from _summaries(member, arcs)
         except ClusterError as error:
             problems.append(str(error))
     listed = 0
-    found = []
+    arc_healths = []
     for number, arc in enumerate(arcs):
         line = (*members[number:], *members[:number])
         group = replica_group(line, replicas)
-        here = {member: held[member][number] for member in line if member in held}
-        blocks = max((summary.blocks for summary in here.values()), default=0)
-        size_bytes = max((summary.size_bytes for summary in here.values()), default=0)
-        short, exact = _short_at_least(group, here), _in_order(group, here)
-        copies = sum(summary.blocks for summary in here.values())
+        summaries = {
+            member: summaries_by_member[member][number]
+            for member in line
+            if member in summaries_by_member
+        }
+        blocks = max((summary.blocks for summary in summaries.values()), default=0)
+        size_bytes = max((summary.size_bytes for summary in summaries.values()), default=0)
+        short, exact = _short_at_least(group, summaries), _is_fully_replicated(group, summaries)
+        copies = sum(summary.blocks for summary in summaries.values())
         if not exact and listed + copies <= COUNTED_MAX:
             listed += copies
             try:
-                blocks, size_bytes, short = yield from _count(arc, group, here)
+                blocks, size_bytes, short = yield from _count(arc, group, summaries)
                 exact = True
             except ClusterError as error:
                 problems.append(str(error))
-        found.append(ArcHealth(members[number], blocks, size_bytes, short, exact))
-    return Health(tuple(found), tuple(problems))
+        arc_healths.append(ArcHealth(members[number], blocks, size_bytes, short, exact))
+    return Health(tuple(arc_healths), tuple(problems))
 
 
 def _summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummary, ...]]:
-    found: list[ArcSummary] = []
+    summaries: list[ArcSummary] = []
     for first in range(0, len(arcs), ARCS_MAX):
         batch = arcs[first : first + ARCS_MAX]
         ends = tuple(ArcEnds(*map(identifier_bytes, arc)) for arc in batch)
         reply = yield Ask(member, GetArcs(ends))
         if not isinstance(reply, ArcSummaries) or len(reply.arcs) != len(batch):
             raise Refused(f"{member} did not list its blocks: {reply}")
-        found += reply.arcs
-    return tuple(found)
+        summaries += reply.arcs
+    return tuple(summaries)
 
 
-def _in_order(group: Sequence[Member], here: Mapping[Member, ArcSummary]) -> bool:
+def _is_fully_replicated(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> bool:
     """Whether all members of the group hold the same blocks, and no other member holds any."""
-    inside = {here[member].digest if member in here else None for member in group}
-    outside = any(summary.blocks for member, summary in here.items() if member not in group)
+    inside = {summaries[member].digest if member in summaries else None for member in group}
+    outside = any(summary.blocks for member, summary in summaries.items() if member not in group)
     return len(inside) == 1 and None not in inside and not outside
 
 
-def _short_at_least(group: Sequence[Member], here: Mapping[Member, ArcSummary]) -> int:
-    """The largest holding less the smallest one in the group: a minimum of short blocks."""
-    most = max((summary.blocks for summary in here.values()), default=0)
-    least = min(here[member].blocks if member in here else 0 for member in group)
+def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> int:
+    """Return a minimum of the blocks with too few copies: the largest count of any member less the
+    smallest count in the group."""
+    most = max((summary.blocks for summary in summaries.values()), default=0)
+    least = min(summaries[member].blocks if member in summaries else 0 for member in group)
     return most - least
 
 
 def _count(
-    arc: Arc, group: Sequence[Member], here: Mapping[Member, ArcSummary]
+    arc: Arc, group: Sequence[Member], summaries: Mapping[Member, ArcSummary]
 ) -> Procedure[tuple[int, int, int]]:
     """Blocks, bytes, and blocks that lack a copy, counted from lists of all holders."""
     copies: Counter[str] = Counter()
     sizes: dict[str, int] = {}
-    nothing = Inventory()
-    for member, summary in here.items():
+    empty = Inventory()
+    for member, summary in summaries.items():
         if not summary.blocks:
             continue
-        refs = (yield from difference(member, arc, nothing)).only_there
+        refs = (yield from difference(member, arc, empty)).only_there
         sizes.update((ref.name, ref.size_bytes) for ref in refs)
         if member in group:
             copies.update(ref.name for ref in refs)

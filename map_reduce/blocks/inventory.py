@@ -1,4 +1,14 @@
-"""New."""
+"""Indexes a member's blocks by their places on the ring, and computes digests of arcs.
+
+An arc is a range of places::
+
+    ────●────────●──●──────────●───●●───▶   places: the SHA-1 of the names, in order
+        a        b  c          d   ef       a digest of name, size and digest of each
+             (                   ]          an arc: its digest is b xor c xor d
+
+Arcs can begin and end anywhere, so they can follow the ring. The exclusive or detects accidental
+differences, not lies. That is enough: every block that arrives is checked by its own digest.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""New."""
+"""Tracks which parts of a block have arrived."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class Pieces:
             )
         if len(self._ranges) >= RANGES_MAX and start != self._ranges[-1][1]:
             raise ProtocolError(f"pieces with more than {RANGES_MAX} gaps between them")
-        apart = []
+        disjoint = []
         for low, high in self._ranges:
             if high < start or low > end:
-                apart.append((low, high))
+                disjoint.append((low, high))
             else:
                 start, end = min(start, low), max(end, high)
-        self._ranges = sorted([*apart, (start, end)])
+        self._ranges = sorted([*disjoint, (start, end)])
 
     @property
     def complete(self) -> bool:

@@ -1,11 +1,11 @@
-"""Keep the copies of blocks where they belong: carry out the keeper's decisions on a node.
+"""Executes the repair of blocks on a node.
 
-The BlockKeeper (``repair_plan.py``) decides. This module adds the store, a rate limit, a disk
-that can be full, and a way to stop. It is also written as steps, which ask for a peer's answer, for
-the disk, and for time. In a node, one thread carries them out at intervals, and hands over the
-blocks at the end; the simulator of blocks does it in virtual time.
+The RepairPlanner (``repair_plan.py``) decides. This module adds the store, a rate limit, a disk
+that can be full, and a way to stop. It is also written as steps, which yield effects for a peer's
+answer, for the disk, and for time. On a node, one thread executes them at intervals, and hands over
+the blocks at the end. The simulator of blocks executes them in virtual time.
 
-Handlers use the keeper, too, under the lock of its inventory. The lock is held for one step of a
+Handlers use the planner, too, under the lock of its inventory. The lock is held for one step of a
 procedure at a time, and never while bytes are moved or a peer is asked.
 """
 
@@ -16,7 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -37,7 +37,6 @@ from map_reduce.blocks.ended_jobs import EndedJobs
 from map_reduce.blocks.inventory import Inventory
 from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import T
 from map_reduce.errors import BlockMissingError, Refused, Unreachable
 from map_reduce.messages import (
     BULK,
@@ -55,6 +54,8 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Ask, Clock, translated
 from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import perform
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ class RepairPace(msgspec.Struct, frozen=True):
 
     Args:
         settle_s: how long the neighbours must have been the same.
-        interval_s: between two looks while nothing happens.
+        interval_s: between two passes while nothing happens.
         bytes_per_s_max: limit for bytes that are moved, or read for checks.
         handover_s_max: how long leaving can take.
     """
@@ -98,7 +99,7 @@ class RepairPace(msgspec.Struct, frozen=True):
 
 
 class Repair:
-    """Runs a node's BlockKeeper on its store.
+    """Runs a node's RepairPlanner on its store.
 
     Args:
         end_job: stops a job on this node and deletes its blocks; all of them if the second argument
@@ -107,7 +108,7 @@ class Repair:
         deleted_jobs_max: how many of them are remembered.
         changed: called with the name of each block that is added or removed; must return at once.
         room: free space of the node's disk; None: blocks are taken until it is full.
-        keeper: creates the keeper.
+        keeper: creates the planner.
     """
 
     def __init__(
@@ -129,12 +130,12 @@ class Repair:
         self._peers = peers
         self._clock = clock
         self._ended_jobs = ended_jobs
-        self._notes_ends = True  # whether the last one was written to disk
+        self._can_store_ends = True  # whether the last one was written to disk
         self._store = store
         self._room = room
         self._pace = pace
         self._end_job = end_job
-        self._bytes = RateLimit(pace.bytes_per_s_max, clock)
+        self._rate_limit = RateLimit(pace.bytes_per_s_max, clock)
         self._stop = threading.Event()
         self._inventory = LiveInventory(store, changed)
         self._keeper = keeper(
@@ -161,19 +162,20 @@ class Repair:
         """The reason why a block must not be stored, or None."""
         with self._inventory as inventory:
             refusal = self._keeper.admit(ref)
-            is_here = inventory.named(ref.name) == ref
-        if refusal is None and not is_here and (full := self._no_room()):
+            is_stored = inventory.named(ref.name) == ref
+        if refusal is None and not is_stored and (full := self._disk_refusal()):
             return No(full)
         return refusal
 
     def ended(self, ended: EndedJob) -> None:
         """Delete the blocks of an ended job, and let none of them come back."""
         with self._inventory:
-            news = self._keeper.ended(ended)
-        self._end(ended, news=news)
+            is_new = self._keeper.ended(ended)
+        self._end(ended, is_new=is_new)
 
     def lateness(self) -> str:
-        """A message if blocks have lacked copies for longer than repair needs; otherwise ""."""
+        """Return a warning if blocks have lacked copies for longer than repair needs; otherwise
+        ""."""
         since_s, problems = self._keeper.behind_since_s, self._keeper.problems
         late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
         if late_s <= LATE_INTERVALS * self._pace.interval_s or not problems:
@@ -182,12 +184,12 @@ class Repair:
 
     @property
     def short(self) -> int:
-        """How many of this node's own blocks lacked a copy at the last look."""
+        """How many of this node's own blocks lacked a copy at the last pass."""
         return self._keeper.short
 
     def step(self) -> None:
         """Run one step. Only one thread calls this."""
-        perform(self.steps(), self._carry_out)
+        perform(self.steps(), self._execute)
 
     def stop(self) -> None:
         """Make a running step end soon."""
@@ -195,24 +197,24 @@ class Repair:
 
     def hand_over(self) -> None:
         """Run :meth:`leaving_steps`. Call this after the last step."""
-        perform(self.leaving_steps(), self._carry_out)
+        perform(self.leaving_steps(), self._execute)
 
-    def _carry_out(self, wish: Ask | UseDisk | Sleep) -> object:
-        match wish:
+    def _execute(self, effect: Ask | UseDisk | Sleep) -> object:
+        match effect:
             case Ask():
-                bulk = isinstance(wish.message, BULK)
-                return self._peers.ask(wish, PIECE_TIMEOUT_S if bulk else None)
+                bulk = isinstance(effect.message, BULK)
+                return self._peers.ask(effect, PIECE_TIMEOUT_S if bulk else None)
             case UseDisk(call):
                 return call()
             case Sleep(seconds):
                 return self._stop.wait(seconds)
 
     def steps(self) -> RepairSteps[KeeperReport]:
-        report = yield from self._granting(self._keeper.step())
+        report = yield from self._translated(self._keeper.step())
         if not self._stop.is_set():  # otherwise, the problems come from stopping
-            for text in report.mended:
+            for text in report.replaced:
                 log.info(text)
-            for text in report.unmended:
+            for text in report.not_replaced:
                 log.warning(text)
             if report.looked is not None and report.looked.problems:
                 log.info(
@@ -225,7 +227,7 @@ class Repair:
         """Give this node's blocks to the next members of their groups, within ``handover_s_max``;
         return why any are left."""
         self._stop.clear()
-        problems = yield from self._granting(self._keeper.hand_over(self._pace.handover_s_max))
+        problems = yield from self._translated(self._keeper.hand_over(self._pace.handover_s_max))
         if problems:
             texts = "; ".join(problems[:5])
             log.info(
@@ -233,47 +235,47 @@ class Repair:
             )
         return problems
 
-    def _granting(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
-        return translated(procedure, self._grant, self._inventory)
+    def _translated(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
+        return translated(procedure, self._translate, self._inventory)
 
-    def _grant(self, effect: TransferEffect) -> RepairSteps[object]:
+    def _translate(self, effect: TransferEffect) -> RepairSteps[object]:
         match effect:
             case Ask():
-                self._before_end()
+                self._raise_if_stopping()
                 reply = yield effect
                 if isinstance(effect.message, PutPiece):
                     self.bytes_moved += len(effect.message.data)
                 return reply
             case Allow(size_bytes):
                 # a leaving node is in a hurry, others keep to the rate
-                if not self._keeper.leaving and (wait_s := self._bytes.take(size_bytes)):
+                if not self._keeper.leaving and (wait_s := self._rate_limit.take(size_bytes)):
                     yield Sleep(wait_s)
-                self._before_end()
+                self._raise_if_stopping()
             case Load(ref, offset, length_bytes):
                 return (yield UseDisk(partial(self._load, ref, offset, length_bytes)))
             case Keep(ref, offset, data):
-                return (yield UseDisk(partial(self._keep, ref, offset, data)))
+                return (yield UseDisk(partial(self._store_piece, ref, offset, data)))
             case Verify(name):
                 return (yield UseDisk(partial(self._store.verify, name)))
             case Discard(ref):
                 self._store.discard(ref.name)
             case End(job):
-                self._end(job, news=True)
+                self._end(job, is_new=True)
             case Sleep():
                 yield effect
             case _:
                 raise AssertionError(f"{effect} is not asked for in repair")
         return None
 
-    def _end(self, job: EndedJob, *, news: bool) -> None:
-        if news and self._ended_jobs is not None:
+    def _end(self, job: EndedJob, *, is_new: bool) -> None:
+        if is_new and self._ended_jobs is not None:
             try:
                 self._ended_jobs.add(job)
-                self._notes_ends = True
+                self._can_store_ends = True
             except OSError as error:
-                if self._notes_ends:  # else each job would add a line while the disk is full
+                if self._can_store_ends:  # else each job would add a line while the disk is full
                     log.warning("ends of jobs cannot be written to disk at the moment: %s", error)
-                self._notes_ends = False
+                self._can_store_ends = False
         self._end_job(job.job_id, job.blocks)
 
     def _load(self, ref: BlockRef, offset: int, length_bytes: int) -> bytes:
@@ -282,11 +284,11 @@ class Repair:
         except OSError as error:
             raise BlockMissingError(f"block {ref.name} cannot be read: {error}") from error
 
-    def _no_room(self) -> str:
+    def _disk_refusal(self) -> str:
         return "" if self._room is None else self._room.refusal()
 
-    def _keep(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        if full := self._no_room():
+    def _store_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+        if full := self._disk_refusal():
             raise Refused(full)
         try:
             whole = self._store.put_piece(ref, offset, data)
@@ -295,13 +297,13 @@ class Repair:
         self.bytes_moved += len(data)
         return whole
 
-    def _before_end(self) -> None:
+    def _raise_if_stopping(self) -> None:
         if self._stop.is_set():
             raise Unreachable("this node is stopping")
 
 
 class RateLimit:
-    """At most ``bytes_per_s_max`` on average; unused time is lost.
+    """Limits the bytes that are moved to ``bytes_per_s_max`` on average. Unused time is lost.
 
     Only one caller at a time.
     """
@@ -312,7 +314,7 @@ class RateLimit:
         self._free_at_s = clock.now_s()
 
     def take(self, size_bytes: int) -> float:
-        """Seconds until the next ``size_bytes`` bytes may be moved."""
+        """Reserve ``size_bytes`` bytes, and return the seconds until they may be moved."""
         now_s = self._clock.now_s()
         begin_s = max(now_s, self._free_at_s)
         self._free_at_s = begin_s + size_bytes / self._bytes_per_s_max

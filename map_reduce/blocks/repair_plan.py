@@ -1,20 +1,22 @@
-"""Decide when one member checks, moves and deletes blocks.
+"""Decides what one member does to keep blocks on their replica groups.
 
-    handlers ──▶ handle, admit, ended        answered at once
-    step         check some blocks; if it is time, look:
-                     the first rule (transfer.py) report ended jobs, fetch, send
-                     the second (plan_strays)     end jobs, discard, send
-    hand_over    the third rule, when the member leaves
+A *pass* applies the first two rules of ``blocks/__init__.py`` once. The entry points are::
+
+    handle, admit, ended   answer requests at once
+    step                   check some blocks; then, if it is time, run a pass:
+                               the first rule (anti_entropy.py)   report ended jobs, fetch, send
+                               the second rule (handoff.py)       end jobs, discard, send
+    hand_over              the third rule, when the member leaves
 
 The caller holds one lock around each step and each answer, and releases it while an effect is
-carried out. Only one step or hand-over runs at a time.
+executed. Only one step or hand-over runs at a time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from map_reduce.blocks.anti_entropy import ArcPlan, Send, answer_comparison, plan_arc
 from map_reduce.blocks.deletions import JOBS_MAX, Deletions
@@ -24,7 +26,7 @@ from map_reduce.blocks.health import answer_summaries
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.blocks.repair_schedule import LookTimes, RingPlace
 from map_reduce.blocks.scrubbing import ROUND_S, Checks
-from map_reduce.blocks.transfer import T, fetch, request, send
+from map_reduce.blocks.transfer import fetch, request, send
 from map_reduce.errors import BlockMissingError, ClusterError, Refused, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -43,6 +45,8 @@ from map_reduce.ring.lookup import lookup
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import Sleep
 
+T = TypeVar("T")
+
 CHECK_S = 0.5
 """How long one step checks blocks before it does other work."""
 
@@ -54,19 +58,19 @@ HANDOVERS_MAX = 6
 
 
 class Looked(NamedTuple):
-    """The outcome of a look: whether it found work, and why work is left."""
+    """The outcome of a pass: whether it found work, and why work is left."""
 
     busy: bool
     problems: tuple[str, ...]
 
 
 class KeeperReport(NamedTuple):
-    """The outcome of a step: the look, if there was one, and the damaged blocks that were replaced
-    by another copy, or not."""
+    """The outcome of a step: its pass, if there was one, and messages about damaged blocks that
+    were or were not replaced by another copy."""
 
     looked: Looked | None
-    mended: tuple[str, ...]
-    unmended: tuple[str, ...]
+    replaced: tuple[str, ...]
+    not_replaced: tuple[str, ...]
 
 
 class BlockKeeper:
@@ -102,18 +106,18 @@ class BlockKeeper:
         self._replicas = replicas
         self._settle_s = settle_s
         self._piece_bytes = piece_bytes
-        self._times = LookTimes(settle_s, interval_s, place(), now_s())
+        self._schedule = LookTimes(settle_s, interval_s, place(), now_s())
         self._checks = Checks(unchecked, now_s(), round_s)
         self.deletions = Deletions(now_s, deleted_jobs_max)
         self._surplus: set[str] = set()
         self.leaving = False
         self._gone = False
         self.behind_since_s: float | None = None
-        """When the first look ended in the current series of looks that left work undone."""
+        """When the first pass ended in the current series of passes that left work undone."""
         self.problems: tuple[str, ...] = ()
-        """Why the last look left work undone."""
+        """Why the last pass left work undone."""
         self.short = 0
-        """Blocks in this member's arc for which the last look found a copy missing."""
+        """Blocks in this member's arc for which the last pass found a copy missing."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         if isinstance(message, DamagedBlock):
@@ -127,7 +131,7 @@ class BlockKeeper:
             return answer_comparison(self._inventory, message)
         reply = answer_missing(self._inventory, self.deletions, self._surplus, message)
         if reply.missing:
-            self._times.soon(self._now_s())  # the peer is about to send them
+            self._schedule.soon(self._now_s())  # the peer is about to send them
         return reply
 
     def admit(self, ref: BlockRef) -> No | None:
@@ -138,44 +142,47 @@ class BlockKeeper:
         return refusal
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:
-        """Let no block of a job come back that ended ``age_s`` seconds ago; whether that is
-        news."""
+        """Refuse from now on the blocks of a job that ended ``age_s`` seconds ago. Returns whether
+        its end was unknown here."""
         return self.deletions.note(job, age_s)
 
     def step(self) -> BlockProcedure[KeeperReport]:
-        """Check some blocks, and look if it is time."""
-        mended, unmended = yield from self._check_blocks()
-        looked = None
+        """Check some blocks, and run a pass if it is time."""
+        replaced, not_replaced = yield from self._check_blocks()
+        repair_pass = None
         place = self._place()
-        if self._times.due(place, self._now_s()):
-            looked = yield from self._look(*place)
-            failed = bool(looked.problems)
-            self._times.ended(busy=looked.busy, failed=failed, now_s=self._now_s())
-            self.problems = looked.problems
+        if self._schedule.due(place, self._now_s()):
+            repair_pass = yield from self._run_pass(*place)
+            failed = bool(repair_pass.problems)
+            self._schedule.ended(busy=repair_pass.busy, failed=failed, now_s=self._now_s())
+            self.problems = repair_pass.problems
             if not failed:
                 self.behind_since_s = None
             elif self.behind_since_s is None:
                 self.behind_since_s = self._now_s()
-        return KeeperReport(looked, mended, unmended)
+        return KeeperReport(repair_pass, replaced, not_replaced)
 
-    def _look(
+    def _run_pass(
         self, predecessor: Member | None, successors: Sequence[Member]
     ) -> BlockProcedure[Looked]:
         """Apply the first two rules."""
         if predecessor is None or not successors:
             return Looked(False, ("this node's place in the ring is not known yet",))
-        arc = yield from self._plan_arc(predecessor, successors)
-        here, there = {one.ref for one in arc.fetches}, {one.ref for one in arc.sends}
-        self.short = len(here | there)
-        problems = [*arc.problems]
-        for peer, job in arc.tell:
-            told = request(Ask(peer, EndJob(job.job_id, job.blocks)), Done)
-            yield from _noting(problems, told)
+        plan = yield from self._plan_arc(predecessor, successors)
+        fetched_refs, sent_refs = (
+            {transfer.ref for transfer in plan.fetches},
+            {transfer.ref for transfer in plan.sends},
+        )
+        self.short = len(fetched_refs | sent_refs)
+        problems = [*plan.problems]
+        for peer, job in plan.tell:
+            notice = request(Ask(peer, EndJob(job.job_id, job.blocks)), Done)
+            yield from _collect_problem(problems, notice)
         silent: set[Member] = set()
-        for ref, sources in arc.fetches:
-            fetched = fetch(ref, sources, silent, piece_bytes=self._piece_bytes)
-            yield from _noting(problems, fetched)
-        problems += yield from self._send(arc.sends)
+        for ref, sources in plan.fetches:
+            fetching = fetch(ref, sources, silent, piece_bytes=self._piece_bytes)
+            yield from _collect_problem(problems, fetching)
+        problems += yield from self._send(plan.sends)
         try:
             strays = yield from self._plan_strays()
             for ref in strays.discards:
@@ -186,7 +193,7 @@ class BlockKeeper:
         for job in strays.ended:
             yield from self._end(job)
         problems += yield from self._send(strays.sends)
-        busy = arc.tell or arc.fetches or arc.sends or strays.ended or strays.sends
+        busy = plan.tell or plan.fetches or plan.sends or strays.ended or strays.sends
         return Looked(bool(busy), tuple(problems))
 
     def _plan_arc(
@@ -243,8 +250,8 @@ class BlockKeeper:
 
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
         until_s = self._now_s() + CHECK_S
-        mended: list[str] = []
-        unmended: list[str] = []
+        replaced: list[str] = []
+        not_replaced: list[str] = []
         while (name := self._checks.next(self._names, self._now_s())) is not None:
             ref = self._inventory.named(name)
             try:
@@ -256,13 +263,13 @@ class BlockKeeper:
                 problem = yield from self._replace(damaged)
                 text = f"the damaged block {name}"
                 if problem is None:
-                    mended.append(f"{text} was replaced with a copy from another node")
+                    replaced.append(f"{text} was replaced with a copy from another node")
                 else:
-                    unmended.append(f"{text} could not be replaced: {problem}")
-                    self._times.soon(self._now_s())
+                    not_replaced.append(f"{text} could not be replaced: {problem}")
+                    self._schedule.soon(self._now_s())
             if self._now_s() >= until_s:
                 break
-        return tuple(mended), tuple(unmended)
+        return tuple(replaced), tuple(not_replaced)
 
     def _names(self) -> list[str]:
         whole_ring = Arc(self.me.identifier, self.me.identifier)
@@ -288,8 +295,8 @@ class BlockKeeper:
         if not self._is_alone():
             self.leaving = True
             end_s = self._now_s() + seconds_max
-            why = f"the time limit was reached: {seconds_max:g} s"
-            problems = yield from _until(end_s, self._now_s, why, self._hand_over())
+            reason = f"the time limit was reached: {seconds_max:g} s"
+            problems = yield from _until(end_s, self._now_s, reason, self._hand_over())
         self._gone = True
         return problems
 
@@ -298,14 +305,14 @@ class BlockKeeper:
 
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
         problems: list[str] = []
-        everything = Arc(self.me.identifier, self.me.identifier)
+        whole_ring = Arc(self.me.identifier, self.me.identifier)
         for _ in range(HANDOVERS_MAX):  # repeat for new blocks and for unsettled places
-            held = self._inventory.digest(everything)
+            digest_before = self._inventory.digest(whole_ring)
             plan = yield from plan_leave(self.me, self._inventory, replicas=self._replicas)
             for job in plan.ended:
                 yield from self._end(job)
             problems = [*plan.problems, *(yield from self._send(plan.sends))]
-            unchanged = held == self._inventory.digest(everything)
+            unchanged = digest_before == self._inventory.digest(whole_ring)
             if not plan.waiting_helps or (unchanged and not (plan.sends or problems)):
                 break
             if problems:
@@ -318,7 +325,10 @@ class BlockKeeper:
         return tuple(problems)
 
 
-def _noting(problems: list[str], procedure: BlockProcedure[object]) -> BlockProcedure[None]:
+def _collect_problem(
+    problems: list[str], procedure: BlockProcedure[object]
+) -> BlockProcedure[None]:
+    """Run the procedure; if it fails, add its error to ``problems``."""
     try:
         yield from procedure
     except ClusterError as error:
@@ -326,16 +336,16 @@ def _noting(problems: list[str], procedure: BlockProcedure[object]) -> BlockProc
 
 
 def _until(
-    end_s: float, now_s: Callable[[], float], why: str, procedure: BlockProcedure[T]
+    end_s: float, now_s: Callable[[], float], reason: str, procedure: BlockProcedure[T]
 ) -> BlockProcedure[T]:
     """Run the procedure until ``end_s``; after that, all its requests, waits and moves fail."""
 
-    def grant(effect: TransferEffect) -> BlockProcedure[object]:
+    def translate(effect: TransferEffect) -> BlockProcedure[object]:
         if now_s() >= end_s and isinstance(effect, Ask | Allow | Sleep):
-            raise Unreachable(why)
+            raise Unreachable(reason)
         return (yield effect)
 
-    return translated(procedure, grant)
+    return translated(procedure, translate)
 
 
 def _batches(sends: Sequence[Send], count: int) -> Iterator[list[Send]]:

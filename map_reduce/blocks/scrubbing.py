@@ -1,4 +1,9 @@
-"""New."""
+"""Decides in which order stored blocks are checked against their digests.
+
+Damaged blocks that a reader reported or that no member accepts come first. Then come the blocks
+that the data folder held when the node started, and then every block once per round: disks lose
+bits silently, and no reader notices the damage of a copy that is never read.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ SUSPECTS_MAX = 10_000
 
 
 class Checks:
-    """The names of the blocks to check.
+    """A queue of the names of blocks that have to be checked.
 
     Args:
         names: of the blocks that are here at the start.
@@ -30,8 +35,8 @@ class Checks:
         if len(self._suspects) < SUSPECTS_MAX:
             self._suspects[name] = None
 
-    def next(self, everything: Callable[[], Iterable[str]], now_s: float) -> str | None:
-        """The next block to check, if any; ``everything`` names the blocks of a new round."""
+    def next(self, all_names: Callable[[], Iterable[str]], now_s: float) -> str | None:
+        """The next block to check, if any; ``all_names`` names the blocks of a new round."""
         if self._suspects:
             name = next(iter(self._suspects))
             del self._suspects[name]
@@ -41,6 +46,6 @@ class Checks:
             return self._unchecked.popleft()
         if now_s >= self._next_round_s:
             self._next_round_s = now_s + self._round_s
-            self._unchecked.extend(everything())
+            self._unchecked.extend(all_names())
             return self._unchecked.popleft() if self._unchecked else None
         return None

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 from map_reduce.blocks.effects import (
     Adopt,
@@ -26,7 +27,7 @@ from map_reduce.blocks.effects import (
     TransferEffect,
 )
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import T, read, read_own, store
+from map_reduce.blocks.transfer import read, read_own, store
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unreachable
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
@@ -35,6 +36,8 @@ from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.util.fs import copy_file
 from map_reduce.util.lazy import Log
+
+T = TypeVar("T")
 
 log = Log(__name__)
 
@@ -55,7 +58,7 @@ Locate = Callable[[Identifier], tuple[Member, ...]]
 
 
 class RingBlocks:
-    """Blocks for a client (``store`` is None) or a node.
+    """Stores and reads blocks for a client (``store`` is None) or a node.
 
     Args:
         replicas: how many copies to keep, if the ring has enough members.
@@ -97,7 +100,7 @@ class RingBlocks:
         self,
         name: str,
         data: bytes,
-        heard: CopyHeard = lambda ref, member: None,
+        on_first_copy: CopyHeard = lambda ref, member: None,
         *,
         begins: Member | None = None,
         digest: bytes = b"",
@@ -111,13 +114,13 @@ class RingBlocks:
         """
         ref = BlockRef(name, len(data), digest or self.digest_of(data))
         me = self._peers.me if self._alone else None
-        self._put(ref, _Memory(data), me, heard, begins=begins)
+        self._put(ref, _MemoryBuffer(data), me, on_first_copy, begins=begins)
         return ref
 
     def put_file(self, ref: BlockRef, path: Path) -> None:
         """Store a finished file as a block, and delete the file. Raises as :meth:`put`."""
         try:
-            self._put(ref, _File(path), self._peers.me if self._store is not None else None)
+            self._put(ref, _FileBuffer(path), self._peers.me if self._store is not None else None)
         finally:
             path.unlink(missing_ok=True)
 
@@ -128,9 +131,9 @@ class RingBlocks:
     def _put(
         self,
         ref: BlockRef,
-        here: _Here,
+        buffer: _Buffer,
         me: Member | None,
-        heard: CopyHeard = lambda ref, member: None,
+        on_first_copy: CopyHeard = lambda ref, member: None,
         *,
         begins: Member | None = None,
     ) -> None:
@@ -138,11 +141,11 @@ class RingBlocks:
         while True:
             try:
                 line = self._line(ref)
-                silent = [one for one in line if self._peers.is_silent(one.address)]
+                silent = [peer for peer in line if self._peers.is_silent(peer.address)]
                 storing = store(
                     ref, line, replicas=self._replicas, me=me, silent=silent, begins=begins
                 )
-                self._perform(storing, here, heard)
+                self._perform(storing, buffer, on_first_copy)
                 return
             except Unreachable as error:
                 if time.monotonic() >= give_up_s or self._closing.wait(STORE_RETRY_S):
@@ -155,9 +158,9 @@ class RingBlocks:
         Raises:
             BlockMissingError: no replica that answers has an undamaged copy.
         """
-        here = _Memory()
-        self._read(ref, here)
-        return here.data
+        buffer = _MemoryBuffer()
+        self._read(ref, buffer)
+        return buffer.data
 
     def fetch(self, ref: BlockRef, path: Path) -> Path:
         """Write the block's bytes to ``path`` and return it. The file belongs to the caller.
@@ -167,14 +170,14 @@ class RingBlocks:
         """
         path.unlink(missing_ok=True)  # it can be a hard link to a file of the store
         path.touch()
-        self._read(ref, _File(path))
+        self._read(ref, _FileBuffer(path))
         return path
 
-    def _read(self, ref: BlockRef, here: _Here) -> None:
-        if self._store is not None and self._perform(read_own(ref, self._peers.member), here):
+    def _read(self, ref: BlockRef, buffer: _Buffer) -> None:
+        if self._store is not None and self._perform(read_own(ref, self._peers.member), buffer):
             return
-        line = sorted(self._line(ref), key=lambda one: self._peers.is_silent(one.address))
-        self._perform(read(ref, line), here)
+        line = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
+        self._perform(read(ref, line), buffer)
 
     def _line(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))
@@ -182,28 +185,28 @@ class RingBlocks:
     def _perform(
         self,
         procedure: BlockProcedure[T],
-        here: _Here,
-        heard: CopyHeard = lambda ref, member: None,
+        buffer: _Buffer,
+        on_first_copy: CopyHeard = lambda ref, member: None,
     ) -> T:
-        return perform(procedure, lambda effect: self._carry_out(effect, here, heard))
+        return perform(procedure, lambda effect: self._execute(effect, buffer, on_first_copy))
 
-    def _carry_out(self, effect: TransferEffect, here: _Here, heard: CopyHeard) -> object:
+    def _execute(self, effect: TransferEffect, buffer: _Buffer, on_first_copy: CopyHeard) -> object:
         match effect:
             case KeptFirst(ref, member):
-                return heard(ref, member)
+                return on_first_copy(ref, member)
             case Ask():
                 bulk = isinstance(effect.message, BULK)
                 return self._peers.ask(effect, BULK_TIMEOUT_S if bulk else None)
             case Load(_, offset, length_bytes):
-                return here.load(offset, length_bytes)
+                return buffer.load(offset, length_bytes)
             case Keep(_, offset, data):
-                here.keep(offset, data)
+                buffer.write(offset, data)
                 return False
             case TakeOwn(ref) if self._store is not None:
-                return here.take_own(ref, self._store, checked=not self._alone)
+                return buffer.use_local_copy(ref, self._store, checked=not self._alone)
             case Adopt(ref) if self._store is not None:
                 try:
-                    here.adopt(ref, self._store)
+                    buffer.adopt(ref, self._store)
                 except OSError as error:
                     raise Refused(f"this node could not store block {ref.name}: {error}") from error
                 return None
@@ -212,7 +215,9 @@ class RingBlocks:
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
 
-class _Memory:
+class _MemoryBuffer:
+    """The bytes of a block in memory, as the source or target of a transfer."""
+
     def __init__(self, data: bytes = b"") -> None:
         self._chunks = [data]
 
@@ -224,12 +229,12 @@ class _Memory:
         whole = self.data
         return whole if len(whole) <= length_bytes else whole[offset : offset + length_bytes]
 
-    def keep(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: bytes) -> None:
         if offset == 0:
             self._chunks.clear()
         self._chunks.append(data)
 
-    def take_own(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
+    def use_local_copy(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
         try:
             data, _ = store.read(ref.name, 0, ref.size_bytes)
         except BlockMissingError:
@@ -243,7 +248,9 @@ class _Memory:
         store.adopt_bytes(ref, self.data)
 
 
-class _File:
+class _FileBuffer:
+    """The bytes of a block in a file, as the source or target of a transfer."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
 
@@ -252,14 +259,14 @@ class _File:
             file.seek(offset)
             return file.read(length_bytes)
 
-    def keep(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: bytes) -> None:
         with open(self._path, "r+b") as file:  # buffered: otherwise a short write raises no error
             if offset == 0:
                 file.truncate()
             file.seek(offset)
             file.write(data)
 
-    def take_own(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
+    def use_local_copy(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
         """Make the path a hard link to the store's own file, if that is undamaged. The bytes stay
         there if the store deletes the block."""
         if checked and store.verify(ref.name) is not None:
@@ -281,12 +288,16 @@ class _File:
         store.adopt_file(ref, self._path)
 
 
-_Here = _Memory | _File
+_Buffer = _MemoryBuffer | _FileBuffer
 """The source or target of a block's bytes."""
 
 
 class Placing:
-    """A Placement that follows the ring. Used by many threads.
+    """Chooses names for a node's results so that they spread evenly over the ring.
+
+    A node considers the members that it knows, and the bytes that it has stored on each itself. It
+    ignores what others store: each node balances its own blocks, so the total is balanced, too.
+    Safe to use from many threads.
 
     Args:
         members: returns the known members of the ring.

@@ -1,4 +1,4 @@
-"""The stores that keep a node's blocks, in memory and on disk."""
+"""Defines the interface of a node's block store, with an implementation in memory."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ class BlockStore(Protocol):
         """Store a whole block whose bytes need no check: they were made on this machine."""
 
     def bytes_of(self, name: str) -> bytes | None:
-        """A whole block that is in memory, or None."""
+        """Return a whole block if it is in memory; otherwise None."""
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
-        """A range of a whole block, cut at its end, and the block's size.
+        """Return a range of a whole block, cut at its end, and the block's size.
 
         Raises:
             BlockMissingError: there is no whole block of that name.
         """
 
     def path_of(self, name: str) -> Path | None:
-        """The file of a whole block, or None if it has none."""
+        """Return the file of a whole block, or None if it has none."""
 
     def delete_prefix(self, prefix: str) -> int:
         """Delete every block, whole or not, whose name has this prefix; return how many."""
@@ -60,10 +60,10 @@ class BlockStore(Protocol):
         its reference. Otherwise, or if there is no such block or digest, return None."""
 
     def refs(self) -> tuple[BlockRef, ...]:
-        """The whole blocks that have a digest: all but adopted map outputs."""
+        """Return the whole blocks that have a digest: all but adopted map outputs."""
 
     def ref_of(self, name: str) -> BlockRef | None:
-        """The one of :meth:`refs` with that name."""
+        """Return the one of :meth:`refs` that has this name, or None."""
 
     def watch(self, changed: Callable[[str], None]) -> None:
         """Call ``changed`` with the name of each of :meth:`refs` that is added or removed from now
@@ -74,7 +74,7 @@ class BlockStore(Protocol):
         """
 
     def usage(self) -> tuple[int, int]:
-        """Number of whole blocks, and their bytes."""
+        """Return the number of whole blocks, and their bytes."""
 
     def close(self) -> None:
         """Release everything; delete the files of a store that was opened as temporary."""
@@ -90,7 +90,7 @@ def has_digest(ref: BlockRef) -> bool:
 
 
 class BlockIndex:
-    """The whole blocks of a store, by name."""
+    """The base of the stores: it lists their whole blocks by name, and has their lock."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,4 +1,8 @@
-"""New."""
+"""Keeps a node's small blocks in memory, and the others on disk.
+
+The tier of a block affects only speed. A worker process needs a file; asking for one
+(:meth:`TieredBlockStore.path_of`) moves a block from memory to disk.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ class TieredBlockStore:
         # All pieces of a block go to the tier of its first piece.
         with self._demotion:
             if not self._memory.knows(ref.name):
-                room = self._memory_bytes_max - self._memory.held_bytes
-                small = ref.size_bytes <= min(SMALL_BYTES_MAX, room)
+                free_bytes = self._memory_bytes_max - self._memory.held_bytes
+                small = ref.size_bytes <= min(SMALL_BYTES_MAX, free_bytes)
                 if not small or self._disk.knows(ref.name):
                     return self._disk.put_piece(ref, offset, data)
             return self._memory.put_piece(ref, offset, data)
@@ -38,8 +42,8 @@ class TieredBlockStore:
 
     def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
         with self._demotion:
-            room = self._memory_bytes_max - self._memory.held_bytes
-            if len(data) > min(SMALL_BYTES_MAX, room):
+            free_bytes = self._memory_bytes_max - self._memory.held_bytes
+            if len(data) > min(SMALL_BYTES_MAX, free_bytes):
                 self._disk.adopt_bytes(ref, data)
                 return
             self._memory.adopt_bytes(ref, data)

@@ -1,35 +1,23 @@
-"""Move one block between this process and a peer, and make a replica group hold the same blocks.
+"""Moves one block between this process and its peers.
 
-Only one piece is under way at a time, and each waits until it is allowed (``Allow``). So the driver
+Only one piece is under way at a time, and each waits for a ``Throttle`` effect. So the driver
 limits how many bytes move per second.
 
-The owner of an arc makes its replica group hold the same blocks in it::
+**Reading** takes a block from the first member of its *line* that sends the right bytes. The line
+is the owner of the name and all successors that the owner knows. Behind the replica group are
+members that were in it until others joined, and still have the blocks that the joiners lack. The
+reader checks the digest itself, so it trusts no member, and reports damaged copies to their
+holders.
 
-    predecessor        owner      2nd      3rd          it asks each of the others for the
-    ────●─────────────────●────────●────────●─────▶     difference, fetches all that it lacks, and
-         (    its arc     ]                              sends each one the blocks still missing
+**Storing** is acknowledged once a majority of the replica group has the block::
 
-A block that several members lack is fetched once and sent once to each: no byte moves needlessly.
+    the line of the name:  owner  2nd  3rd  4th  5th │ 6th …
+                             ✓     ✗    ✓    ✓    ✗  │          3 of 5: acknowledged
 
-**Blocks of ended jobs are not brought back** (:class:`Deletions`). A master tells every node once
-that a job has ended. A node that was paused or cut off then still holds copies, and would give them
-to others as missing blocks. So each node remembers what it was told, and tells every node that
-offers it such a block.
-
-Nodes remember this for a day (``KEPT_S``), and over restarts if they have a data folder. A node
-that was away for longer can bring back the blocks of an ended job, and so can one whose neighbours
-lost their memory in a restart. That takes room but harms no job, because ids are never used again.
-
-**The copies are counted from outside the ring** (:func:`health`). Every member is asked once how
-much it holds in each arc of the ring: number, bytes, digest::
-
-    arc (a, b]      b: 12 blocks, d1    c: 12 blocks, d1    d: 12 blocks, d1     all is well
-    arc (b, c]      c: 10 blocks, d2    d: 10 blocks, d2    e:  9 blocks, d3     list these
-
-Blocks are listed and counted one by one only if the members of a replica group differ, and at most
-``COUNTED_MAX`` in total. Beyond that, the numbers alone give a minimum of missing copies. So a
-healthy ring costs one request for each member (and each ``ARCS_MAX`` arcs), however much it holds.
-The result can be slightly out of date, since blocks come and go.
+All members of the group are tried, one after another. A member answers once it has checked the
+digest and has the block on its disk. Repair brings the block to the others. So one copy of an
+acknowledged block survives the loss of any two nodes. A block that was not acknowledged can still
+be on a few nodes, and repair can spread it, so its name must not be used for other bytes.
 """
 
 from __future__ import annotations
@@ -120,7 +108,7 @@ def receive(
         NoRoomHere: there is no room here.
     """
     offset, digest = 0, new_digest()
-    whole: bool = ref.size_bytes == 0 and (yield from _keep(ref, 0, b""))
+    whole: bool = ref.size_bytes == 0 and (yield from _store_piece(ref, 0, b""))
     while offset < ref.size_bytes and not whole:
         length_bytes = min(piece_bytes, ref.size_bytes - offset)
         yield Allow(length_bytes)
@@ -131,14 +119,14 @@ def receive(
         if not reply.data or len(reply.data) > length_bytes:
             raise BlockCorruptError(f"{source} has a different length for block {ref.name}")
         digest.update(reply.data)
-        whole = yield from _keep(ref, offset, reply.data)
+        whole = yield from _store_piece(ref, offset, reply.data)
         offset += len(reply.data)
     if not whole and digest.digest() != ref.digest:
         raise BlockCorruptError(f"{source} has different data for block {ref.name}")
     return whole
 
 
-def _keep(ref: BlockRef, offset: int, data: bytes) -> BlockProcedure[bool]:
+def _store_piece(ref: BlockRef, offset: int, data: bytes) -> BlockProcedure[bool]:
     try:
         whole: bool = yield Keep(ref, offset, data)
     except Refused as error:
@@ -251,7 +239,7 @@ def store(
         Unreachable: no majority of the group stored the block; the text names each answer.
     """
     group = replica_group(line, replicas)
-    keepers: list[Member] = []
+    holders: list[Member] = []
     problems = []
     own = [member for member in group if member == me]
 
@@ -261,28 +249,28 @@ def store(
     for member in sorted(group, key=rank):
         try:
             if member == me:
-                if not is_acknowledged(group, [*keepers, me]):
+                if not is_acknowledged(group, [*holders, me]):
                     break
                 yield Adopt(ref)
             else:
-                if member in silent and is_acknowledged(group, [*keepers, *own]):
+                if member in silent and is_acknowledged(group, [*holders, *own]):
                     yield from request(Ask(member, Ping()), Pong)
-                begin = begins is not None and not keepers
+                begin = begins is not None and not holders
                 yield from send(ref, member, piece_bytes=piece_bytes, begins=begin)
         except ClusterError as error:
             problems.append(str(error))
         else:
-            keepers.append(member)
-            if len(keepers) == 1:
+            holders.append(member)
+            if len(holders) == 1:
                 yield KeptFirst(ref, member)
-    if not is_acknowledged(group, keepers):
+    if not is_acknowledged(group, holders):
         raise Unreachable(
-            f"block {ref.name} could be stored on only {len(keepers)} of {len(group)} nodes: "
+            f"block {ref.name} could be stored on only {len(holders)} of {len(group)} nodes: "
             f"{'; '.join(problems)}"
         )
-    return Stored(group, tuple(keepers))
+    return Stored(group, tuple(holders))
 
 
-def is_acknowledged(group: Sequence[Member], keepers: Sequence[Member]) -> bool:
-    """Whether ``keepers`` are a majority of the group."""
-    return len(keepers) >= majority(len(group))
+def is_acknowledged(group: Sequence[Member], holders: Sequence[Member]) -> bool:
+    """Whether ``holders`` are a majority of the group."""
+    return len(holders) >= majority(len(group))

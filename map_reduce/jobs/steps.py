@@ -1,25 +1,12 @@
-"""What masters, watchers and attempts ask of their node, and what the masters of a node share.
+"""Defines the effects by which masters, watchers and executors use their node.
 
-Their work is written once, as *steps*: generators that yield a request to the outside and are sent
-the answer, or are thrown the error. A driver carries the steps out: in a node with threads and the
-ring (``server/node.py``), in the simulators in virtual time (``testing/simulator/node.py``). So the
-simulators run the same code as a node. The requests about records are in ``records/paxos.py``.
+Their work is written once, as *steps*: generators that yield an effect and are sent its result, or
+are thrown its error. A driver executes the effects: on a node with threads and the ring
+(``server/driver.py``), in the simulators in virtual time (``testing/simulator/driver.py``). So the
+simulators run the same code as a node. Steps can also yield the effects of ``transport/effects.py``
+and ``records/steps.py``.
 
-While a step waits for an answer, it holds no lock except one taken with :class:`TakeTurn`.
-
-**Leases.** Each renewal is a write to a record: two messages to each of its members. A master
-renews its lease three times within its length. If a hundred masters did that with short leases, the
-ring would do nothing else; renewals would come late, watchers would take over the jobs, and that is
-even more work. So all masters of a node together renew ``RENEWALS_PER_S_MAX`` leases a second. With
-many masters, leases are longer; the record contains the length, and watchers read it there. Leases
-are also longer if the node runs late.
-
-If a master's process has ended, its address refuses connections. Other nodes notice that at once,
-whatever the lease.
-
-**The nodes that can be given work** (:class:`Directory`). One loop reads the ring's membership
-view, and asks each new member for its slots once. In rings that are larger than a view it walks the
-successor lists. Masters are told of each change.
+While a step waits for a result, it holds no lock except one taken with :class:`AcquireLock`.
 """
 
 from __future__ import annotations
@@ -43,15 +30,19 @@ log = Log(__name__)
 
 T = TypeVar("T")
 
+TELL_TRIES = 4
+"""How often to repeat a message to a busy node. If it misses all, its next repair learns of the
+end."""
+
 
 class FetchBlock(NamedTuple):
-    """Fetch a block. The answer is its bytes. Raises MapReduceError."""
+    """Fetch a block. The result is its bytes. Raises MapReduceError."""
 
     ref: BlockRef
 
 
 class StoreBlock(NamedTuple):
-    """Store a block. The answer is its BlockRef. Raises MapReduceError."""
+    """Store a block. The result is its BlockRef. Raises MapReduceError."""
 
     name: str
     data: bytes
@@ -75,7 +66,7 @@ class Turn(Protocol):
 class TakeTurn(NamedTuple):
     """Wait for the lock. The steps that take it must release it."""
 
-    turn: Turn
+    lock: Turn
 
 
 Wish = RecordWish | FetchBlock | StoreBlock | PutFile | Ask | AskAll | TakeTurn
@@ -83,13 +74,14 @@ Steps = Generator[Wish, Any, T]
 
 
 def in_one(call: Callable[[], T]) -> Steps[T]:
-    """Wrap a call as steps without requests. It can keep its thread for long."""
+    """Wrap a call as steps that yield no effect. The call can keep its thread for long."""
     yield from ()
     return call()
 
 
 class Crew(Enum):
-    """The threads that carry steps out. Each crew has its own, so none waits for another's work."""
+    """The groups of threads that execute steps. Each has its own threads, so none waits for the
+    work of another."""
 
     MASTERS = "master"  # becoming a job's master, which waits for its record
     EVENTS = "master-event"  # events of jobs, which wait for nothing
@@ -101,24 +93,21 @@ class Crew(Enum):
 
 
 class Driver(Protocol):
-    """Carries steps out."""
+    """Executes steps."""
 
-    def start(self, crew: Crew, steps: Steps[None]) -> None:
-        """Carry steps out soon, in parallel with others."""
+    def start(self, group: Crew, steps: Steps[None]) -> None:
+        """Execute steps soon, in parallel with others."""
 
     def finish(self, steps: Steps[T]) -> T:
-        """Carry steps out in this thread. Raises what they raise."""
+        """Execute steps in this thread. Raises what they raise."""
 
     def close(self) -> None:
         """Drop waiting steps, and return when the running ones have ended."""
 
 
-TELL_TRIES = 4
-"""How often to repeat a message to a busy node. If it misses all, its next repair finds out."""
-
-
 def tell(member: Member, message: EndJob) -> Steps[None]:
-    """Send a message that can be lost. Repeat it a few times if the node is only busy."""
+    """Notify a node of a job's end. The message can be lost; it is repeated a few times if the node
+    is only busy."""
     for tries_left in reversed(range(TELL_TRIES)):
         try:
             yield Ask(member.address, message, (Done,))
@@ -131,7 +120,7 @@ def tell(member: Member, message: EndJob) -> Steps[None]:
 
 
 def bits_of(numbers: Iterable[int]) -> bytes:
-    """Set a bit for each number, as in AdoptJob."""
+    """Return a bitmap with one bit set for each number, as in AdoptJob."""
     bits = bytearray()
     for number in numbers:
         bits.extend(bytes(max(0, number // 8 + 1 - len(bits))))

@@ -1,9 +1,13 @@
-"""Records: small mutable values, each decided by a majority of its own members.
+"""Keeps records: small mutable values, each decided by a majority of its own members.
 
 Records are CASPaxos registers that keep their configuration inside the value; see
 ``docs/design/records.md`` for the guarantees and the reasons. Read in this order::
 
-    paxos.py      what a replica remembers and answers; read, change, delete, other members; leases
-    care.py       when a node replaces lost members
-    service.py    runs all of it on a node; disk.py keeps the records
+    record.py         how a record is named and created
+    paxos.py          the acceptor and the proposer; quorums.py counts majorities
+    service.py        runs the proposer on a node or a client; parallel.py sends its requests
+    replica.py        runs the acceptor on a node; store.py and disk.py keep what it accepts
+    lease.py          lets one master at a time change a record
+    steps.py          the effects by which other procedures use records
+    repair.py         replaces lost members (repair_plan.py), and buries records (tombstones.py)
 """

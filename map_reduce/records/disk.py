@@ -88,12 +88,12 @@ class DiskRecordStore:
         self._appended = self._synced = 0  # appends
         self._sizes: dict[str, int] = {}
         try:
-            found = self._find()
-            before = JournalHeader(new_identity(), 0) if found is None else found.header
+            journal = self._read_journal()
+            before = JournalHeader(new_identity(), 0) if journal is None else journal.header
             incarnation = max(before.incarnation + 1, now_ns or time.time_ns())
             self._header = JournalHeader(before.identity, incarnation)
-            self._held = {one.name: one for one in found.held} if found else {}
-            self._file = self._write_anew()
+            self._held = {entry.name: entry for entry in journal.held} if journal else {}
+            self._file = self._rewrite()
         except BaseException:  # otherwise the folder would stay locked
             folder.close()
             raise
@@ -133,12 +133,12 @@ class DiskRecordStore:
                 raise
             return self._appended
 
-    def sync(self, place: int) -> None:
+    def sync(self, position: int) -> None:
         with self._changed:
             self._changed.wait_for(
-                lambda: not self._syncing or self._synced >= place or self._failure is not None
+                lambda: not self._syncing or self._synced >= position or self._failure is not None
             )
-            if self._synced >= place:
+            if self._synced >= position:
                 return
             self._check()
             self._syncing = True
@@ -163,10 +163,10 @@ class DiskRecordStore:
             self._changed.wait_for(lambda: not self._syncing)
             if self._closed:
                 self._check()
-            before, self._held = self._held, {one.name: one for one in held}
+            before, self._held = self._held, {entry.name: entry for entry in held}
             old = self._file
             try:
-                self._file = self._write_anew()
+                self._file = self._rewrite()
             except OSError:
                 self._held = before
                 raise
@@ -190,12 +190,12 @@ class DiskRecordStore:
     def _compact(self) -> None:
         self._changed.wait_for(lambda: not self._syncing)
         self._check()
-        old, self._file = self._file, self._write_anew()
+        old, self._file = self._file, self._rewrite()
         old.close()
         self._synced = self._appended
         self._changed.notify_all()
 
-    def _find(self) -> JournalContents | None:
+    def _read_journal(self) -> JournalContents | None:
         """Read the journal; None if there is none or it was damaged and moved aside."""
         data = self._folder.read(JOURNAL)
         if data is None:
@@ -223,7 +223,7 @@ class DiskRecordStore:
             )
         return journal
 
-    def _write_anew(self) -> File:
+    def _rewrite(self) -> File:
         """Write a journal of the held records to disk, and put it in the old one's place."""
         entries = {name: encode_entry(held) for name, held in self._held.items()}
         size_bytes = ENTRIES_AT + sum(map(len, entries.values()))

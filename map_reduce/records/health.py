@@ -1,4 +1,9 @@
-"""Reports whether the records of a ring have enough copies."""
+"""Finds, from outside the ring, the records that have lost members.
+
+Every node is asked which records it holds and who their members are. Of each record, the holder
+with the highest epoch is right, as far as one can know without a majority. A member counts as live
+if the node at its address answers as this replica. The result can be slightly out of date.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +52,9 @@ class RecordsHealth(NamedTuple):
 def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
     """A replica's answer to ListRecords."""
     lines = [
-        RecordLine(one.name, one.state.epoch, one.state.configs)
-        for one in held
-        if one.state is not None and not one.state.deleted and one.name > message.after
+        RecordLine(entry.name, entry.state.epoch, entry.state.configs)
+        for entry in held
+        if entry.state is not None and not entry.state.deleted and entry.name > message.after
     ]
     lines.sort(key=lambda line: line.name)
     return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
@@ -76,25 +81,25 @@ def records_health(members: Sequence[Member], members_max: int) -> Procedure[Rec
     short, blocked = [], []
     wanted = odd(min(members_max, len(live)))
     for name, line in sorted(latest.items()):
-        here = [sum(replica in live for replica in config) for config in line.configs]
+        live_counts = [sum(replica in live for replica in config) for config in line.configs]
         sizes = [len(config) for config in line.configs]
-        if here != sizes or sizes[-1] < wanted:
+        if live_counts != sizes or sizes[-1] < wanted:
             short.append(name)
-        if any(count < majority(size) for count, size in zip(here, sizes, strict=True)):
+        if any(count < majority(size) for count, size in zip(live_counts, sizes, strict=True)):
             blocked.append(name)
     jobs = frozenset(map(names.job_of, latest))
     return RecordsHealth(len(latest), tuple(short), tuple(blocked), tuple(problems), jobs)
 
 
 def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
-    found: list[RecordLine] = []
+    lines: list[RecordLine] = []
     for _ in range(ASKS_MAX):
-        reply = yield Ask(member, ListRecords(found[-1].name if found else ""))
+        reply = yield Ask(member, ListRecords(lines[-1].name if lines else ""))
         if not isinstance(reply, RecordLines):
             break
-        found += reply.lines
+        lines += reply.lines
         if not reply.more or not reply.lines:
-            return reply.replica, found
+            return reply.replica, lines
     raise Refused(f"{member} did not list its records: {reply}")
 
 

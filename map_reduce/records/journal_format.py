@@ -1,4 +1,24 @@
-"""New."""
+"""Encodes and decodes the journal file of a replica.
+
+The parts of the file begin at these offsets::
+
+    0      magic, with the version of this format
+    64     length and CRC-32 of the header, and the header: identity and incarnation (msgpack)
+    4096   how many bytes of the file are known to be on disk, and a CRC-32: the *mark*
+    8192   entries, one after the other: length, CRC-32 of length and bytes, bytes (msgpack)
+
+The parts are on separate pages, so that writing the mark cannot tear the header, nor an append
+the mark. The mark is one write within a sector, after each synchronisation and before any reply.
+
+**A torn tail or damage?** Reading ends at the first incomplete entry. If it is at or behind the
+mark, it was never synchronised and no reply relied on it: it is a torn tail, and the entries
+before it are the journal. If it is before the mark, an entry that others may rely on is lost: the
+journal is damaged, and the whole memory is lost.
+
+The mark itself is not synchronised. A killed process loses none of it, but a power cut can set it
+back by one synchronisation. So one kind of damage looks like a torn tail: damage to exactly the
+last write before a power cut.
+"""
 
 from __future__ import annotations
 
@@ -91,14 +111,14 @@ def decode(data: bytes) -> JournalContents:
 def _decode_entries(data: bytes) -> tuple[dict[str, Held], int]:
     """The held records, and the end of the last complete entry."""
     held: dict[str, Held] = {}
-    at = ENTRIES_AT
-    while (entry := _unframed(data, at, len(data))) is not None:
-        one = msgpack_decoder(Held).decode(entry)
-        held.pop(one.name, None)
-        if not one.is_nothing:
-            held[one.name] = one
-        at += _FRAME.size + len(entry)
-    return held, at
+    offset = ENTRIES_AT
+    while (entry := _unframed(data, offset, len(data))) is not None:
+        record_entry = msgpack_decoder(Held).decode(entry)
+        held.pop(record_entry.name, None)
+        if not record_entry.is_nothing:
+            held[record_entry.name] = record_entry
+        offset += _FRAME.size + len(entry)
+    return held, offset
 
 
 def _framed(data: bytes) -> bytes:
@@ -106,12 +126,12 @@ def _framed(data: bytes) -> bytes:
     return _FRAME.pack(len(data), zlib.crc32(length + data)) + data
 
 
-def _unframed(data: bytes, at: int, end: int) -> bytes | None:
-    """The content of the frame at ``at``; None if there is no complete one."""
-    if at + _FRAME.size > end:
+def _unframed(data: bytes, offset: int, end: int) -> bytes | None:
+    """The content of the frame at ``offset``; None if there is no complete one."""
+    if offset + _FRAME.size > end:
         return None
-    length, checksum = _FRAME.unpack_from(data, at)
-    start = at + _FRAME.size
+    length, checksum = _FRAME.unpack_from(data, offset)
+    start = offset + _FRAME.size
     if length == 0 or start + length > end:
         return None
     framed = data[start : start + length]

@@ -1,4 +1,23 @@
-"""Defines the lease that lets one master at a time change a record."""
+"""Defines the lease that lets one master at a time write for a job.
+
+The value of a job's record is a :class:`Lease`: an epoch, the master of that epoch, how long
+others should leave it in place, and the payload. The functions here make changes for
+:meth:`~map_reduce.records.paxos.Proposer.compare_and_set`; no decision depends on time.
+
+- **Taking over** raises the epoch by one, and only from the epoch that the candidate saw. Of two
+  candidates, one comes first and the other finds a different epoch. Any node can take over at any
+  time; ``lease_s`` only says how long it should wait. Clocks that differ cost a needless
+  takeover, never two masters that both commit.
+- **Fencing.** A master writes by :func:`fenced` with its epoch, which changes nothing if the
+  record has another epoch. So a paused master that wakes up after a takeover can compute and
+  send, but none of its commits are accepted. The same rule holds outside records: every message
+  of a master carries its epoch, and a node refuses messages with a lower epoch than it has seen.
+- **Other records of the same job** (the shards of its ledger) use the same epoch. Before a new
+  master reads a shard, it *seals* it by :func:`seal_record`, which writes the new epoch there.
+  After that, no older master can write to the shard, so the value that it reads is final.
+
+After ``Undecided``, read the record: it names the master.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""New."""
+"""Sends requests to several peers at the same time, and collects the replies.
+
+If there is an idle connection to each peer, the calling thread sends all requests, and reads the
+replies as they come. Otherwise the requests run in threads of a pool, at most ``PER_PEER_MAX`` at
+a time for one peer. So a silent peer delays only its own requests. There, a request is not sent
+if the caller no longer waits, unless it should reach all peers, and never after its time is over.
+"""
 
 from __future__ import annotations
 
@@ -64,29 +70,29 @@ class Parallel:
         Later replies are dropped. ``for_all``: send all requests, even if there are enough replies
         already.
         """
-        gathering = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
+        collector = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
         inline: list[LaneCall] = []
-        elsewhere: dict[P, tuple[Address, LaneCall]] = {}
+        remote: dict[P, tuple[Address, LaneCall]] = {}
         for peer, message in messages.items():
             place = self._place_of(peer)
-            call: LaneCall = partial(self._ask, gathering, peer, place, message, timeout_s)
+            call: LaneCall = partial(self._ask, collector, peer, place, message, timeout_s)
             if place == self._here or len(messages) == 1:
                 inline.append(call)
             else:
-                elsewhere[peer] = place, call
+                remote[peer] = place, call
         posted: dict[P, Posted] = {}
         try:
-            if not self._post(posted, messages, elsewhere, timeout_s):
-                self._read_in_threads(gathering, posted, elsewhere)
+            if not self._post(posted, messages, remote, timeout_s):
+                self._read_in_threads(collector, posted, remote)
             for call in inline:
                 call()
-            self._read(gathering, posted, elsewhere)
+            self._read(collector, posted, remote)
         except BaseException:  # Ctrl-C, too, must not leave connections behind
             _drop(posted.values())
             raise
-        if not gathering.wait(timeout_s):
+        if not collector.wait(timeout_s):
             self._peers.note_silence(timeout_s)  # the threads that ask notice it later
-        return gathering.replies
+        return collector.replies
 
     def close(self) -> None:
         """Send no more requests, and return when the running ones have ended."""
@@ -99,112 +105,114 @@ class Parallel:
         self,
         posted: dict[P, Posted],
         messages: Mapping[P, Message],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, LaneCall]],
         timeout_s: float,
     ) -> bool:
-        """Send each request over a quiet connection. False if there was none for a peer."""
-        self._read_late_ones()
-        for peer, (place, _) in elsewhere.items():
-            letter = self._peers.post(place, messages[peer], timeout_s)
-            if letter is None:
+        """Send each request over an idle connection. False if there was none for a peer."""
+        self._read_late_replies()
+        for peer, (place, _) in remote.items():
+            request = self._peers.post(place, messages[peer], timeout_s)
+            if request is None:
                 return False
-            posted[peer] = letter
+            posted[peer] = request
         return True
 
     def _read(
         self,
-        gathering: _Replies[P],
+        collector: _Replies[P],
         posted: dict[P, Posted],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, LaneCall]],
     ) -> None:
         """Read replies until there are enough, or time is over."""
         if not posted:
             return
         poller = select.poll()
-        senders = {letter.fileno(): peer for peer, letter in posted.items()}
+        senders = {request.fileno(): peer for peer, request in posted.items()}
         for number in senders:
             poller.register(number, select.POLLIN)
-        while senders and not gathering.over and gathering.left_s:
-            for number, _ in poller.poll(math.ceil(1000 * gathering.left_s)):
+        while senders and not collector.over and collector.left_s:
+            for number, _ in poller.poll(math.ceil(1000 * collector.left_s)):
                 poller.unregister(number)
                 peer = senders.pop(number)
-                if not self._take(gathering, peer, posted.pop(peer)):
-                    rest = {one: elsewhere[one] for one in posted}
-                    rest[peer] = elsewhere[peer]
-                    self._read_in_threads(gathering, posted, rest)
+                if not self._take(collector, peer, posted.pop(peer)):
+                    rest = {other: remote[other] for other in posted}
+                    rest[peer] = remote[peer]
+                    self._read_in_threads(collector, posted, rest)
                     return
         with self._lock:
             self._unread += posted.values()
         posted.clear()
 
-    def _read_late_ones(self) -> None:
+    def _read_late_replies(self) -> None:
         """Read the replies that have come since nobody waits for them, to use their connections."""
         with self._lock:
             unread, self._unread = self._unread, []
         if not unread:
             return
         poller = select.poll()
-        for letter in unread:
-            poller.register(letter, select.POLLIN)
+        for request in unread:
+            poller.register(request, select.POLLIN)
         ready = {number for number, _ in poller.poll(0)}
         late = []
-        for letter in unread:
-            if letter.fileno() in ready or letter.deadline <= time.monotonic():
+        for request in unread:
+            if request.fileno() in ready or request.deadline <= time.monotonic():
                 with contextlib.suppress(ClusterError):
-                    self._peers.read(letter)
+                    self._peers.read(request)
             else:
-                late.append(letter)
+                late.append(request)
         with self._lock:
             self._unread += late
 
-    def _take(self, gathering: _Replies[P], peer: P, letter: Posted) -> bool:
+    def _take(self, collector: _Replies[P], peer: P, request: Posted) -> bool:
         """Read a reply that has come. False if the connection has ended instead."""
         try:
-            gathering.take(peer, self._peers.read(letter))
+            collector.take(peer, self._peers.read(request))
         except Unreachable:
             return False
         except ClusterError:  # another cluster, or nonsense: no answer
-            gathering.take(peer, None)
+            collector.take(peer, None)
         return True
 
     def _read_in_threads(
         self,
-        gathering: _Replies[P],
+        collector: _Replies[P],
         posted: dict[P, Posted],
-        elsewhere: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, LaneCall]],
     ) -> None:
         """Read the replies to posted requests in threads, and send the other requests there."""
-        for peer, (place, call) in elsewhere.items():
-            letter = posted.pop(peer, None)
-            if letter is not None:
-                call = partial(self._take_or_ask, gathering, peer, letter, call)
+        for peer, (place, call) in remote.items():
+            request = posted.pop(peer, None)
+            if request is not None:
+                call = partial(self._take_or_ask, collector, peer, request, call)
             self._lanes.run(place, call)
 
-    def _take_or_ask(self, gathering: _Replies[P], peer: P, letter: Posted, call: LaneCall) -> bool:
-        return not self._take(gathering, peer, letter) and call()
+    def _take_or_ask(
+        self, collector: _Replies[P], peer: P, request: Posted, call: LaneCall
+    ) -> bool:
+        return not self._take(collector, peer, request) and call()
 
     def _ask(
         self,
-        gathering: _Replies[P],
+        collector: _Replies[P],
         peer: P,
         place: Address,
         message: Message,
         timeout_s: float,
     ) -> bool:
-        if not gathering.open:
+        if not collector.open:
             return False
         try:
             reply = self._peers.send(place, message, timeout_s)
         except ClusterError:  # unreachable, another cluster, or nonsense: no answer
-            gathering.take(peer, None)
+            collector.take(peer, None)
         else:
-            gathering.take(peer, reply)
+            collector.take(peer, reply)
         return False
 
 
-def _drop(letters: Iterable[Posted]) -> None:
-    for letter in letters:
-        letter.drop()
+def _drop(requests: Iterable[Posted]) -> None:
+    for request in requests:
+        request.drop()
 
 
 def _address_of(peer: Member | Replica) -> Address:
@@ -212,7 +220,7 @@ def _address_of(peer: Member | Replica) -> Address:
 
 
 class _Replies(Generic[P]):
-    """The replies to one question."""
+    """Collects the replies to one call of :meth:`ParallelRequester.ask`."""
 
     def __init__(
         self,

@@ -1,12 +1,6 @@
-"""What a record is, how its members answer, and how any node changes it without a leader.
+"""Implements CASPaxos, by which any node changes a record without a leader.
 
-**A record begins without a race.** A *birth certificate* names the first members, and the job's id
-is the certificate's hash. So a node with the id and a matching certificate knows the first members,
-whichever node sent them. Two clients cannot create one record with different members, and creating
-it twice has no effect. No message is sent: a record exists as soon as its name is known, with no
-value, in epoch 0.
-
-**Replicas.** For each record, the replica remembers the highest ballot that it promised, and the
+**Acceptors.** For each record, the replica remembers the highest ballot that it promised, and the
 last state that it accepted with its ballot. Three rules are the whole acceptor of single-decree
 Paxos (Lamport, "Paxos Made Simple", section 2.2), applied to a register that is written repeatedly
 (Rystsov, "CASPaxos", section 2.2):
@@ -24,7 +18,7 @@ remember only that: :meth:`Acceptor.bury`. It then gives one answer to every req
 record, and this answer needs no majority. So a replica can bury a record before the others do.
 
 **Persist before reply.** :meth:`Acceptor.handle` changes the memory and returns effects, *to be
-carried out in this order*: a :class:`Persist` if anything changed, then a :class:`Reply`. No effect
+executed in this order*: a :class:`Persist` if anything changed, then a :class:`Reply`. No effect
 may overtake an earlier one of the same replica, not even a reply without a Persist: it can report a
 change that an earlier effect has yet to make durable. If a Persist fails, no Reply may be sent any
 more. The replica must end; its successor starts from the data on disk, or empty with a new
@@ -64,16 +58,16 @@ examples and the argument):
 6. **A deletion is final.** A tombstone is a state like any other. One replica that has *buried* the
    record proves that a tombstone was committed.
 7. **A proposer may write again without the first phase**, at the next *step* of the ballot at which
-   its last write was committed. No other ballot is between the two. So whoever accepted that write
-   has promised all that the next one needs, and the state read is that write.
+   its last write was committed. No other ballot is between the two. So a replica that accepted that
+   write has promised all that the next one needs, and the state read is that write.
 8. **The process that the birth certificate names may write first without the first phase**, once,
    at the lowest ballot. Below that one nothing can have been accepted.
 
 If :meth:`Proposer.read` finds one ballot at a majority of each configuration, it needs no second
 phase and writes nothing: that state is committed, and no later one is.
 
-**Loops that use records** yield one of the requests at the end of this file, and receive the answer
-or the error. In a node, :func:`grant` answers; in the simulators, a simulated node does.
+The proposer's procedures yield an ``AskAll`` and receive the replies by replica, or yield a
+:class:`BackOff` and receive ``{}`` after the wait.
 """
 
 from __future__ import annotations
@@ -108,9 +102,32 @@ from map_reduce.transport.effects import AskAll
 
 T = TypeVar("T")
 
+FORGET_INTERVAL_S = 60.0
+"""How often a node forgets records that were buried long ago."""
+
+WRITERS_MAX = 8
+"""A state names the writers of this many of its last versions."""
+
+KNOWN_MAX = 10_000
+"""Records whose members a proposer remembers: the last ones used."""
+
+OWN_MAX = 256
+"""Records for which a proposer remembers its last write: the last ones written."""
+
+BEGUN_MAX = 10_000
+"""Records that a process began by rule 8 and that are not buried. At this number it uses the first
+phase again."""
+
+ASKED_MAX = 32
+"""Replicas that are asked first, at most."""
+
+ROUNDS_MAX = 4
+"""How often a ballot's first phase can be extended by members that the change adds. Two are usual;
+more are needed only if the new members' states change what is read."""
+
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """A replica's knowledge of one record, which :class:`Persist` writes."""
+    """The state of one record at one replica. It is stored in the journal under this name."""
 
     name: str
     promised: Ballot = NO_BALLOT
@@ -152,11 +169,11 @@ class Acceptor:
 
     def __init__(self, me: Replica, held: Iterable[Held] = ()) -> None:
         self.me = me
-        self._held = {one.name: one for one in held}
+        self._held = {entry.name: entry for entry in held}
         self._unburied = NamesByJob()
-        for one in self._held.values():
-            if not one.buried_s:
-                self._unburied.add(one.name)
+        for entry in self._held.values():
+            if not entry.buried_s:
+                self._unburied.add(entry.name)
 
     def held(self, name: str) -> Held:
         """The current knowledge of a record, durable or not."""
@@ -218,45 +235,21 @@ class Acceptor:
         return self._put(new)
 
 
-def home_of(identity: int, all_held: Iterable[Held]) -> Address | None:
+def home_of(identity: int, entries: Iterable[Held]) -> Address | None:
     """The address under which records know a replica, if it holds any.
 
     Replicas are identified by a number that is stored beside their records. The address in a record
     only says where to ask first. It stays until the record's members change, even if the replica
     has moved.
     """
-    named = Counter(
+    addresses = Counter(
         member.address
-        for one in all_held
-        if one.state is not None
-        for member in members_of(one.state.configs)
+        for entry in entries
+        if entry.state is not None
+        for member in members_of(entry.state.configs)
         if member.identity == identity
     )
-    return named.most_common(1)[0][0] if named else None
-
-
-FORGET_INTERVAL_S = 60.0
-"""How often a node forgets records that were buried long ago."""
-
-WRITERS_MAX = 8
-"""A state names the writers of this many of its last versions."""
-
-KNOWN_MAX = 10_000
-"""Records whose members a proposer remembers: the last ones used."""
-
-OWN_MAX = 256
-"""Records for which a proposer remembers its last write: the last ones written."""
-
-BEGUN_MAX = 10_000
-"""Records that a process began by rule 8 and that are not buried. At this number it uses the first
-phase again."""
-
-ASKED_MAX = 32
-"""Replicas that are asked first, at most."""
-
-ROUNDS_MAX = 4
-"""How often a ballot's first phase can be extended by members that the change adds. Two are usual;
-more are needed only if the new members' states change what is read."""
+    return addresses.most_common(1)[0][0] if addresses else None
 
 
 class Buried(Exception):
@@ -283,7 +276,7 @@ class Settled(NamedTuple):
 
 
 class Known(NamedTuple):
-    """A hint: the members that a record last had, as far as the proposer knows."""
+    """The members that a record last had, as far as the proposer knows."""
 
     epoch: int = 0
     members: Config = ()
@@ -332,10 +325,10 @@ class Proposer:
             return record.buried
 
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
-        held: HeldAnswers = {}
-        if (yield from self._collect(record, None, held, ())):
-            accepted, state = self._latest(record, held)
-            agreeing = [replica for replica, one in held.items() if one.accepted == accepted]
+        answers: HeldAnswers = {}
+        if (yield from self._collect(record, None, answers, ())):
+            accepted, state = self._latest(record, answers)
+            agreeing = [replica for replica, reply in answers.items() if reply.accepted == accepted]
             if self._is_quorum(agreeing, self._deciding(state)):
                 return state
         return (yield from self._change(record, lambda state: None)).state
@@ -358,7 +351,7 @@ class Proposer:
             return None if value is None else msgspec.structs.replace(state, value=value)
 
         try:
-            settled = yield from self._change(record, replaced)
+            outcome = yield from self._change(record, replaced)
         except Buried as end:
             if not end.wrote:
                 raise _deleted(record) from None
@@ -366,9 +359,9 @@ class Proposer:
                 f"record {record.name} was deleted; it is unknown whether it had been changed "
                 "before"
             ) from None
-        if settled.state.deleted:
+        if outcome.state.deleted:
             raise _deleted(record)
-        return settled
+        return outcome
 
     def delete(self, record: Record) -> RecordProcedure[None]:
         """Leave a tombstone, which is final. Deleting twice has no further effect.
@@ -458,44 +451,44 @@ class Proposer:
                 return None
             return msgspec.structs.replace(state, configs=configs, epoch=state.epoch + 1)
 
-        settled = yield from self._change(record, moved)
-        if not settled.changed and settled.state.configs != configs:
+        outcome = yield from self._change(record, moved)
+        if not outcome.changed and outcome.state.configs != configs:
             raise Refused(
                 f"the members of record {record.name} were changed by another node: it is at "
-                f"epoch {settled.state.epoch}, decided by {_names(settled.state.configs[-1])}"
+                f"epoch {outcome.state.epoch}, decided by {_names(outcome.state.configs[-1])}"
             )
-        return settled.state
+        return outcome.state
 
     def _change(self, record: Record, change: Change) -> RecordProcedure[Settled]:
         """Commit ``change`` of the current state, or the current state itself."""
-        mine: dict[Ballot, RecordState] = {}  # sent out by this call, outcome unknown
+        sent_writes: dict[Ballot, RecordState] = {}  # sent out by this call, outcome unknown
         try:
-            return (yield from self._attempt(record, change, mine))
+            return (yield from self._attempt(record, change, sent_writes))
         except Buried:
-            raise Buried(wrote=bool(mine)) from None
+            raise Buried(wrote=bool(sent_writes)) from None
 
     def _attempt(
-        self, record: Record, change: Change, mine: dict[Ballot, RecordState]
+        self, record: Record, change: Change, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[Settled]:
-        if (settled := (yield from self._write_at_once(record, change, mine))) is not None:
-            return settled
+        if (outcome := (yield from self._write_at_once(record, change, sent_writes))) is not None:
+            return outcome
         backed_off = 0
         for _ in range(self._attempts_max):
             epoch = self.known(record).epoch
             ballot = self._next_ballot(epoch)
-            plan = yield from self._prepare(record, ballot, change, mine)
+            plan = yield from self._prepare(record, ballot, change, sent_writes)
             if plan is not None:
-                read, new, settled = plan
+                read, new, outcome = plan
                 if new is not read:
-                    mine[ballot] = new
+                    sent_writes[ballot] = new
                 if (yield from self._accept(record, ballot, read, new)):
-                    return settled
+                    return outcome
             elif self.known(record).epoch > epoch:
                 continue  # only the epoch was old: no other proposer is in the way
             backed_off += 1
             yield BackOff(backed_off)
         members = _names(self.known(record).members)
-        if mine:
+        if sent_writes:
             raise Undecided(
                 f"record {record.name} may or may not have been changed: no majority of {members} "
                 f"has confirmed it in {self._attempts_max} attempts; read it before you try again"
@@ -506,7 +499,7 @@ class Proposer:
         )
 
     def _write_at_once(
-        self, record: Record, change: Change, mine: dict[Ballot, RecordState]
+        self, record: Record, change: Change, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[Settled | None]:
         """Write in one round trip by rule 7 or 8; None if that is impossible or failed."""
         own = self._own.pop(record.name, None)  # each step is used once
@@ -520,7 +513,7 @@ class Proposer:
         new = change(read)
         if new is None or new.configs != read.configs:
             return None
-        new = mine[ballot] = _following(read, new, ballot)
+        new = sent_writes[ballot] = _following(read, new, ballot)
         accepted = yield from self._accept(record, ballot, read, new)
         return Settled(new, True) if accepted else None
 
@@ -529,30 +522,30 @@ class Proposer:
         return unused and record.first == self.me
 
     def _prepare(
-        self, record: Record, ballot: Ballot, change: Change, mine: dict[Ballot, RecordState]
+        self, record: Record, ballot: Ballot, change: Change, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[tuple[RecordState, RecordState, Settled] | None]:
         """Phase 1: the state read, the state to write, and the outcome if that commits; or None."""
-        held: HeldAnswers = {}
-        also: tuple[Config, ...] = ()
+        answers: HeldAnswers = {}
+        extra_configs: tuple[Config, ...] = ()
         for _ in range(ROUNDS_MAX):
-            if not (yield from self._collect(record, ballot, held, also)):
+            if not (yield from self._collect(record, ballot, answers, extra_configs)):
                 return None
-            _, read = self._latest(record, held)
-            own = self._found_own(record, mine, read)
+            _, read = self._latest(record, answers)
+            own = self._found_own(record, sent_writes, read)
             new = change(read) if own is None else None
             if new is None:
                 return read, read, Settled(own or read, own is not None)
             new = _following(read, new, ballot)
-            if self._is_quorum(held, self._deciding(new)):
+            if self._is_quorum(answers, self._deciding(new)):
                 return read, new, Settled(new, True)
-            also = self._deciding(new)
+            extra_configs = self._deciding(new)
         return None
 
     def _found_own(
-        self, record: Record, mine: dict[Ballot, RecordState], read: RecordState
+        self, record: Record, sent_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
         """The state that an earlier attempt wrote, if the state read builds on it (rule 5)."""
-        for ballot, state in mine.items():
+        for ballot, state in sent_writes.items():
             since = read.version - state.version
             if since >= len(read.writers):
                 raise Undecided(
@@ -594,67 +587,75 @@ class Proposer:
     def _note_own(self, record: Record, write: OwnWrite) -> None:
         own = self._own.pop(record.name, write)
         if write.state.epoch <= write.ballot.epoch:  # rule 4
-            self._own[record.name] = max(own, write, key=lambda one: one.ballot)
+            self._own[record.name] = max(own, write, key=lambda candidate: candidate.ballot)
         if len(self._own) > OWN_MAX:
             del self._own[next(iter(self._own))]
 
     def _collect(
-        self, record: Record, ballot: Ballot | None, held: HeldAnswers, also: tuple[Config, ...]
+        self,
+        record: Record,
+        ballot: Ballot | None,
+        answers: HeldAnswers,
+        extra_configs: tuple[Config, ...],
     ) -> RecordProcedure[bool]:
-        """Fill ``held`` until it is a quorum of its latest state's configurations and of ``also``.
+        """Fill ``answers`` until it is a quorum of its latest state's configurations and of
+        ``extra_configs``.
 
         With a ballot, the replicas promise it. False: refused, unanswered, or of an old epoch.
         """
 
         def deciding(known: HeldAnswers) -> tuple[Config, ...]:
-            return self._deciding(self._latest(record, known)[1]) + also
+            return self._deciding(self._latest(record, known)[1]) + extra_configs
 
         def enough(replies: Replies) -> bool:
             if _any_buried(replies):
                 return True
-            known = held | _only_held(replies)
+            known = answers | _only_held(replies)
             configs = deciding(known)
             if self._is_quorum(known, configs) or self._is_stale(record, ballot, known):
                 return True
-            if not all(replica in wanted for replica in members_of(configs)):
+            if not all(replica in replicas_to_ask for replica in members_of(configs)):
                 return True
             # A replica that has lost its memory does not count here: others can name more members.
             outbid = [r for r, reply in replies.items() if isinstance(reply, RecordConflict)]
             return not may_become_quorum(outbid, configs)
 
-        wanted: dict[Replica, None] = dict.fromkeys(self.known(record).members)
+        replicas_to_ask: dict[Replica, None] = dict.fromkeys(self.known(record).members)
         while True:
-            wanted |= dict.fromkeys(members_of(deciding(held)) if held else ())
-            todo = [replica for replica in wanted if replica not in held]
-            replies = yield AskAll({r: _request(record, r, ballot) for r in todo}, enough=enough)
+            replicas_to_ask |= dict.fromkeys(members_of(deciding(answers)) if answers else ())
+            unanswered = [replica for replica in replicas_to_ask if replica not in answers]
+            replies = yield AskAll(
+                {r: _request(record, r, ballot) for r in unanswered}, enough=enough
+            )
             _check_buried(replies)
-            held |= _only_held(replies)
+            answers |= _only_held(replies)
             self._learn_conflicts(record, replies)
-            configs = deciding(held)
-            if self._is_stale(record, ballot, held):
-                self._learn(record, self._latest(record, held)[1])
+            configs = deciding(answers)
+            if self._is_stale(record, ballot, answers):
+                self._learn(record, self._latest(record, answers)[1])
                 return False
-            if self._is_quorum(held, configs):
+            if self._is_quorum(answers, configs):
                 return True
             if any(isinstance(reply, RecordConflict) for reply in replies.values()):
                 return False
-            unasked = [replica for replica in members_of(configs) if replica not in wanted]
-            unasked += [replica for replica in record.members if replica not in wanted]
+            unasked = [replica for replica in members_of(configs) if replica not in replicas_to_ask]
+            unasked += [replica for replica in record.members if replica not in replicas_to_ask]
             if not unasked:
                 return False
-            wanted |= dict.fromkeys(unasked)
+            replicas_to_ask |= dict.fromkeys(unasked)
 
-    def _latest(self, record: Record, held: HeldAnswers) -> tuple[Ballot, RecordState]:
-        """The state accepted at the highest ballot; the state at birth if none was accepted."""
+    def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
+        """Return the state accepted at the highest ballot; the initial state if none was
+        accepted."""
         accepted, state = NO_BALLOT, record.at_birth
-        for one in held.values():
-            if one.state is not None and one.accepted > accepted:
-                accepted, state = one.accepted, one.state
+        for reply in answers.values():
+            if reply.state is not None and reply.accepted > accepted:
+                accepted, state = reply.accepted, reply.state
         return accepted, state
 
-    def _is_stale(self, record: Record, ballot: Ballot | None, held: HeldAnswers) -> bool:
+    def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldAnswers) -> bool:
         """Whether the ballot's epoch is older than that of the latest state (rule 4)."""
-        return ballot is not None and self._latest(record, held)[1].epoch > ballot.epoch
+        return ballot is not None and self._latest(record, answers)[1].epoch > ballot.epoch
 
     def _next_ballot(self, epoch: int) -> Ballot:
         self._number += 1

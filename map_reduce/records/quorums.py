@@ -1,4 +1,8 @@
-"""New."""
+"""Computes the quorums of a record, and its next configuration.
+
+A *configuration* is a list of members. A record has two while its members change. A quorum is a
+majority of *each* configuration, not of all replicas taken together.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""New."""
+"""Defines how a record is named and created.
+
+**A record begins without a race.** A *birth certificate* names the first members, and the job's id
+is the certificate's hash. So a node with the id and a matching certificate knows the first members,
+whichever node sent them. Two clients cannot create one record with different members, and creating
+it twice has no effect. No message is sent: a record exists as soon as its name is known, with no
+value, in epoch 0.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +32,7 @@ class Record(NamedTuple):
 
     @property
     def at_birth(self) -> RecordState:
+        """The state of the record before its first write."""
         return RecordState(None, (self.members,), 0, 0, (), born=self.members)
 
     @property
@@ -34,7 +42,8 @@ class Record(NamedTuple):
 
 
 class Birth(msgspec.Struct, frozen=True, array_like=True, dict=True):
-    """A birth certificate: a digest of the job, a random number, the first members."""
+    """The birth certificate from which a job's id and the first members of its records follow. Its
+    encoding is stored and hashed, so its fields must not change."""
 
     about: bytes  # a digest of the job's specification
     nonce: bytes  # at least 16 random bytes, drawn by the client

@@ -1,42 +1,12 @@
-"""Look after records: find those that have lost members, replace these, and bury deleted records.
+"""Runs the rounds in which a node repairs the records that it holds.
 
-A record has no leader. Each current member regularly checks whether another member is gone, and
-replaces it by :meth:`Proposer.reconfigure`: identity write, joint configuration, final one. Several
-members can do this at once without harm, but they waste each other's time. So they take turns: the
-first member that is not gone starts, and the next one follows later if work remains. Each waits for
-a random part of its turn. A member also finishes a change that another one left half done.
+Each round checks which other members are present, moves records away from lost members, and buries
+records that were deleted a day ago. A node in the ring that does not answer does not count as gone,
+because others may still reach it. Each round is bounded in work and time, so that all records get
+their turn, and a node that shares many records with a dead one does not flood the others. It is
+written as steps (``records/steps.py``), which the simulator of records also runs.
 
-**Gone** (:class:`Fellows`) is a replica if
-
-- another replica has started at its address and answers there: the old one's memory is lost;
-- or for ``gone_after_s``, it has not been in the ring, or its node has said that it keeps no
-  records.
-
-This is a guess, as always between computers. A wrong one costs a needless replacement: the replica
-is then a former member with old knowledge, which is harmless.
-
-A record never shrinks: without new candidates, gone members stay, and count again if they return.
-It grows up to ``members_max`` as soon as there are nodes, so a record created on a ring of one
-survives its first node. It grows to odd numbers: four members tolerate no more losses than three,
-and cost one more request.
-
-**Burying** (:class:`Burials`). A deleted record's tombstone takes about 1 kB on each member. After
-a day, each holder makes sure that the tombstone is committed, and then remembers only the name
-(``paxos.py``). That is enough to answer that the record was deleted. Former members regularly ask
-about the records that they hold, and bury those that were deleted in their absence. Names are
-remembered for ``NAMES_KEPT_S``, and at most the latest ``NAMES_MAX``.
-
-**On a node** (:class:`RecordCare`), this is one thread. Each round checks which other members are
-present, moves records away from lost members, and buries records that were deleted a day ago. A
-node in the ring that keeps silent does not count as gone, because others may hear it. Each round is
-bounded in work and time, so that all records get their turn, and a node that shares many records
-with a dead one does not flood the others. It is written as steps (``records/paxos.py``), which the
-simulator of records also runs.
-
-**From outside** (:func:`records_health`), every node is asked which records it holds and who their
-members are. Of each record, the holder with the highest epoch is right, as far as one can know
-without a majority. A member counts as live if the node at its address answers as this replica. The
-result can be slightly out of date.
+One thread runs the rounds. The decisions are made in ``repair_plan.py`` and ``tombstones.py``.
 """
 
 from __future__ import annotations
@@ -79,13 +49,6 @@ from map_reduce.transport.peers import perform
 
 log = logging.getLogger(__name__)
 
-
-def forget_old(own: CaredReplica, names_max: int) -> None:
-    """Forget the buried names that need not be remembered any longer."""
-    for name in forgettable(own.all_held(), int(time.time()), names_max):
-        own.forget(name)
-
-
 STEP_S_MAX = 2.0
 
 PAUSE_S = 0.02
@@ -94,10 +57,16 @@ PAUSE_S = 0.02
 WITHIN_S = 4.0
 LEAVE_WITHIN_S = 1.0
 
-SIGHT_S_MAX = 30.0
+PROBE_AGE_S_MAX = 30.0
 """After this time, a node in the ring is asked again whether it is still the same replica."""
 
-SIGHTS_MAX = 64
+PROBES_MAX = 64
+
+
+def forget_old(own: CaredReplica, names_max: int) -> None:
+    """Forget the buried names that need not be remembered any longer."""
+    for name in forgettable(own.all_held(), int(time.time()), names_max):
+        own.forget(name)
 
 
 class CaredReplica(Protocol):
@@ -114,10 +83,10 @@ class CaredReplica(Protocol):
 
 
 class RecordCare:
-    """Looks after a node's records.
+    """Replaces the lost members of a node's records, and buries deleted records.
 
     Args:
-        carry_out: answers the requests of the steps, in this thread.
+        carry_out: executes the effects of the steps, in this thread.
         ring: returns the last known members of the ring.
         members_max: how many members a record should have.
         gone_after_s: how long a replica must have been away.
@@ -139,44 +108,46 @@ class RecordCare:
         place_of: Callable[[Replica], Address] = lambda replica: replica.address,
     ) -> None:
         self._place_of = place_of
-        self._carry_out = carry_out
+        self._execute = carry_out
         self._own = own
         self._ring = ring
         self._clock = clock
         self._members_max = members_max
         self._dice = dice
         self._buried_max = buried_max
-        self._fellows = Fellows(clock.now_s, gone_after_s=gone_after_s, pause_s_max=pause_s_max)
+        self._tracker = Fellows(clock.now_s, gone_after_s=gone_after_s, pause_s_max=pause_s_max)
         turn_s = min(5.0, gone_after_s / 6)
-        self._care = Care(own.me, clock.now_s, dice.random, members_max=members_max, turn_s=turn_s)
-        self._burials = Burials(clock.now_s, dice.random)
-        self._sights: dict[Replica, tuple[Member, float]] = {}  # of replicas in the ring
+        self._planner = Care(
+            own.me, clock.now_s, dice.random, members_max=members_max, turn_s=turn_s
+        )
+        self._tombstones = Burials(clock.now_s, dice.random)
+        self._last_probes: dict[Replica, tuple[Member, float]] = {}  # of replicas in the ring
         self._stop = threading.Event()
         self._next_forget_s = clock.now_s() + FORGET_INTERVAL_S
         self.interval_s = min(2.0, gone_after_s / 6)
 
     def step(self) -> None:
         """Run one round. Only one thread calls this."""
-        perform(self.steps(), self._carry_out)
+        perform(self.steps(), self._execute)
 
     def steps(self) -> RecordSteps[None]:
         until_s = self._clock.now_s() + STEP_S_MAX
-        held = [one for one in self._own.all_held() if one.state is not None]
-        self._dice.shuffle(held)
+        entries = [entry for entry in self._own.all_held() if entry.state is not None]
+        self._dice.shuffle(entries)
         ring = {member.address: member for member in self._ring()}
-        yield from self._look(held, ring)
-        self._burials.keep(one.name for one in held)
+        yield from self._probe_members(entries, ring)
+        self._tombstones.keep(entry.name for entry in entries)
         needed: dict[tuple[Config, ...], bool] = {}  # many records have the same members
-        for one in held:
+        for entry in entries:
             if self._stop.is_set() or self._clock.now_s() >= until_s:
                 break
-            configs = () if one.state is None else one.state.configs
+            configs = () if entry.state is None else entry.state.configs
             if configs not in needed:
-                needed[configs] = self._care.needed(one, self._fellows.gone, len(ring))
+                needed[configs] = self._planner.needed(entry, self._tracker.gone, len(ring))
             if needed[configs]:
-                yield from self._move(one, ring)
-            elif self._burials.due(one):
-                yield from self._bury(one)
+                yield from self._move(entry, ring)
+            elif self._tombstones.due(entry):
+                yield from self._bury(entry)
         if self._clock.now_s() >= self._next_forget_s:
             self._next_forget_s = self._clock.now_s() + FORGET_INTERVAL_S
             forget_old(self._own, self._buried_max)
@@ -185,46 +156,52 @@ class RecordCare:
         """Make a running step end soon."""
         self._stop.set()
 
-    def _look(self, held: Iterable[Held], ring: dict[Address, Member]) -> RecordSteps[None]:
-        self._fellows.look()
+    def _probe_members(
+        self, entries: Iterable[Held], ring: dict[Address, Member]
+    ) -> RecordSteps[None]:
+        self._tracker.begin_round()
         me, now_s = self._own.me, self._clock.now_s()
-        fellows: dict[Replica, None] = {}  # in a fixed order
-        for configs in dict.fromkeys(one.state.configs for one in held if one.state is not None):
+        co_members: dict[Replica, None] = {}  # in a fixed order
+        for configs in dict.fromkeys(
+            entry.state.configs for entry in entries if entry.state is not None
+        ):
             members = members_of(configs)
             if me in members:
-                fellows.update(dict.fromkeys(members))
-        fellows.pop(me, None)
-        self._fellows.keep([*(replica.address for replica in fellows), me.address])
-        self._fellows.saw(me, away=self._place_of(me) != me.address)
-        unsure = [replica for replica in fellows if not self._is_fresh(replica, ring, now_s)]
+                co_members.update(dict.fromkeys(members))
+        co_members.pop(me, None)
+        self._tracker.keep([*(replica.address for replica in co_members), me.address])
+        self._tracker.saw(me, away=self._place_of(me) != me.address)
+        unsure = [replica for replica in co_members if not self._is_fresh(replica, ring, now_s)]
         self._dice.shuffle(unsure)
-        seen = yield SeeReplicas(unsure[:SIGHTS_MAX])
+        responders = yield SeeReplicas(unsure[:PROBES_MAX])
         displaced = False
-        for replica in unsure[:SIGHTS_MAX]:
-            place, is_now = self._place_of(replica), seen.get(replica)
-            if is_now is not None and is_now.identity == replica.identity:
-                self._fellows.saw(replica, away=place != replica.address)
-            elif is_now is not None and is_now.address == replica.address:
-                self._fellows.saw(is_now)  # a new replica started there: the old memory is lost,
+        for replica in unsure[:PROBES_MAX]:
+            place, responder = self._place_of(replica), responders.get(replica)
+            if responder is not None and responder.identity == replica.identity:
+                self._tracker.saw(replica, away=place != replica.address)
+            elif responder is not None and responder.address == replica.address:
+                self._tracker.saw(responder)  # a new replica started there: the old memory is lost,
                 displaced = True  # unless it has moved
-            elif is_now is not None:  # another node has its address now
-                self._fellows.missed(replica.address)
+            elif responder is not None:  # another node has its address now
+                self._tracker.missed(replica.address)
                 displaced = True
-            elif place not in ring or replica in seen:  # away, or its node keeps no records
-                self._fellows.missed(replica.address)
+            elif place not in ring or replica in responders:  # away, or its node keeps no records
+                self._tracker.missed(replica.address)
                 displaced = displaced or place not in ring
-            if is_now is not None and place in ring:
-                self._sights[replica] = ring[place], now_s
-        self._sights = {one: sight for one, sight in self._sights.items() if one in fellows}
+            if responder is not None and place in ring:
+                self._last_probes[replica] = ring[place], now_s
+        self._last_probes = {
+            entry: probe for entry, probe in self._last_probes.items() if entry in co_members
+        }
         if displaced:
             yield FindReplicas(tuple(ring.values()))  # they can be at other addresses
 
     def _is_fresh(self, replica: Replica, ring: dict[Address, Member], now_s: float) -> bool:
-        member, seen_s = self._sights.get(replica, (None, 0.0))
+        member, seen_s = self._last_probes.get(replica, (None, 0.0))
         return (
             member is not None
             and ring.get(self._place_of(replica)) == member
-            and now_s - seen_s < SIGHT_S_MAX
+            and now_s - seen_s < PROBE_AGE_S_MAX
         )
 
     def _move(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[None]:
@@ -233,29 +210,29 @@ class RecordCare:
         except ClusterError as error:
             log.info("the members for record %s could not be found: %s", held.name, error)
             return
-        members = self._care.wanted(held, self._fellows.gone, candidates)
+        members = self._planner.wanted(held, self._tracker.gone, candidates)
         if members is None:
             return
         if (yield from self._reconfigure(held, members)):
-            self._care.moved(held.name)
+            self._planner.moved(held.name)
         else:
-            self._care.failed(held.name)
+            self._planner.failed(held.name)
 
     def _candidates(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[Config]:
         """Live replicas, from the record's place on the ring on."""
         assert held.state is not None
         line = yield FindOwners(identifier_of(names.job_of(held.name)))
-        wanted = self._members_max + len(members_of(held.state.configs))
-        here = self._place_of(self._own.me)
+        count = self._members_max + len(members_of(held.state.configs))
+        own_address = self._place_of(self._own.me)
         members = tuple(
             member
-            for member in replica_group(line, wanted)
-            if ring.get(member.address) == member and member.address != here
+            for member in replica_group(line, count)
+            if ring.get(member.address) == member and member.address != own_address
         )
         replicas = yield FindReplicas(members)
-        found = [replicas[member] for member in members if member in replicas]
-        there = yield SeeReplicas(found)  # the others are about to leave
-        return tuple(replica for replica in found if there.get(replica) == replica)
+        candidates = [replicas[member] for member in members if member in replicas]
+        responders = yield SeeReplicas(candidates)  # the others are about to leave
+        return tuple(replica for replica in candidates if responders.get(replica) == replica)
 
     def _reconfigure(self, held: Held, members: Config) -> RecordSteps[bool]:
         assert held.state is not None
@@ -276,7 +253,7 @@ class RecordCare:
 
         Call this after the last step. From then on, no other node chooses this one as a member.
         """
-        perform(self._leave(within_s), self._carry_out)
+        perform(self._leave(within_s), self._execute)
 
     def _leave(self, within_s: float) -> RecordSteps[None]:
         self._own.leaving = True

@@ -1,4 +1,25 @@
-"""New."""
+"""Decides when a record's lost members are replaced, and by which replicas.
+
+A record has no leader. Each current member regularly checks whether another member is gone, and
+replaces it by :meth:`Proposer.reconfigure`: identity write, joint configuration, final one. Several
+members can do this at once without harm, but they waste each other's time. So they take turns: the
+first member that is not gone starts, and the next one follows later if work remains. Each waits for
+a random part of its turn. A member also finishes a change that another one left half done.
+
+A replica counts as **gone** (:class:`ReplicaTracker`) if
+
+- another replica has started at its address and answers there: the old one's memory is lost;
+- or for ``gone_after_s``, it has not been in the ring, or its node has answered that it keeps no
+  records.
+
+This is a guess, as always between computers. A wrong one costs a needless replacement: the replica
+is then a former member with old knowledge, which is harmless.
+
+A record never shrinks: without new candidates, gone members stay, and count again if they return.
+It grows up to ``members_max`` as soon as there are nodes, so a record created on a ring of one
+survives its first node. It grows to odd numbers: four members tolerate no more losses than three,
+and cost one more request.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +40,10 @@ from map_reduce.records.quorums import members_of, next_config
 
 TURN_S = 5.0
 RETRY_S_MAX = 300.0
-Now = Callable[[], float]
 
 
 class Fellows:
-    """One node's observations of the replicas that share records with it.
+    """Tracks which of the replicas that share records with this node are gone.
 
     Args:
         now_s: monotonic seconds.
@@ -33,7 +53,7 @@ class Fellows:
 
     def __init__(
         self,
-        now_s: Now,
+        now_s: Callable[[], float],
         *,
         gone_after_s: float = RECORD_MOVE_AFTER_S,
         pause_s_max: float = RECORD_PAUSE_S_MAX,
@@ -41,17 +61,17 @@ class Fellows:
         self._now_s = now_s
         self._gone_after_s = gone_after_s
         self._pause_s_max = pause_s_max
-        self._looked_s = now_s()
+        self._round_began_s = now_s()
         self._identities: dict[Address, int] = {}
         self._unseen_since_s: dict[Address, float] = {}
         self._away: set[Replica] = set()  # replicas that answer at another address than their first
 
-    def look(self) -> None:
+    def begin_round(self) -> None:
         """Begin a round of observations."""
         now_s = self._now_s()
-        if now_s - self._looked_s > self._pause_s_max:
+        if now_s - self._round_began_s > self._pause_s_max:
             self._unseen_since_s.clear()
-        self._looked_s = now_s
+        self._round_began_s = now_s
 
     def saw(self, replica: Replica, *, away: bool = False) -> None:
         """The replica answered as itself; ``away``: at another address than its first."""
@@ -86,6 +106,8 @@ class Fellows:
 
 
 class _Turn(msgspec.Struct):
+    """The time at which this node tries to change the members of a record."""
+
     epoch: int
     due_s: float
     failures: int = 0
@@ -104,7 +126,7 @@ class Care:
     def __init__(
         self,
         me: Replica,
-        now_s: Now,
+        now_s: Callable[[], float],
         draw: Callable[[], float],
         *,
         members_max: int,
@@ -145,7 +167,7 @@ class Care:
             return None
         turn = self._turns.get(held.name)
         if turn is None or turn.epoch != state.epoch:  # first seen, or another member changes it
-            wait_s = self._turn_s * (self._place(state, gone) + self._draw())
+            wait_s = self._turn_s * (self._rank(state, gone) + self._draw())
             turn = self._turns[held.name] = _Turn(state.epoch, self._now_s() + wait_s)
         return target if self._now_s() >= turn.due_s else None
 
@@ -161,7 +183,7 @@ class Care:
             wait_s = min(self._turn_s * 2.0 ** min(turn.failures, 20), RETRY_S_MAX)
             turn.due_s = self._now_s() + wait_s * (0.5 + self._draw())
 
-    def _place(self, state: RecordState, gone: Callable[[Replica], bool]) -> int:
+    def _rank(self, state: RecordState, gone: Callable[[Replica], bool]) -> int:
         """How many present members come before this one."""
         present = [replica for replica in members_of(state.configs) if not gone(replica)]
         return present.index(self._me) if self._me in present else len(present)

@@ -1,4 +1,14 @@
-"""New."""
+"""Runs a node's acceptor, and makes its state durable before it answers.
+
+Requests are handled one after the other, and their changes are appended to the store in the same
+order. A request is answered once everything appended until then is durable. Many threads can wait
+for the disk at the same time; no lock is held meanwhile.
+
+If the disk fails, the replica's memory is ahead of its disk, so its answers cannot be relied on.
+It keeps no records, and answers No to every request, even to those that are waiting. Once the
+disk has taken all of that memory, the failure looks like lost answers, and the replica continues
+(:meth:`OwnReplica.renew`).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +37,8 @@ log = Log(__name__)
 
 
 class OwnReplica:
-    """This node's replica; see above. Safe to use from many threads.
+    """The replica of this node: its acceptor, with a lock and a store. Safe to use from many
+    threads.
 
     Args:
         store: for this replica alone; the creator closes it.
@@ -40,7 +51,7 @@ class OwnReplica:
         self._store = store
         self._lock = threading.Lock()
         self._acceptor = Acceptor(self.me, store.held())
-        self._place = 0  # of the last append
+        self._position = 0  # of the last append
         self._failure: OSError | None = None
         self.leaving = False
         """If true, the replica still answers, but refuses to become a member of records."""
@@ -56,7 +67,7 @@ class OwnReplica:
 
             return answer_list(self.me, self.all_held(), message)
         replies: list[Message] = []
-        if not self._carry_out(lambda: self._acceptor.handle(message) or (), replies):
+        if not self._execute(lambda: self._acceptor.handle(message) or (), replies):
             return self._refusal()
         return replies[0] if replies else None
 
@@ -82,16 +93,16 @@ class OwnReplica:
 
     def bury(self, name: str, now_s: int) -> None:
         """Remember only that the record was deleted; see ``Acceptor.bury``."""
-        self._carry_out(lambda: self._acceptor.bury(name, now_s), [])
+        self._execute(lambda: self._acceptor.bury(name, now_s), [])
 
     def bury_job(self, job_id: str, now_s: int) -> None:
         """Bury all records of a job."""
-        self._carry_out(lambda: self._acceptor.bury_job(job_id, now_s), [])
+        self._execute(lambda: self._acceptor.bury_job(job_id, now_s), [])
 
     def forget(self, name: str) -> None:
-        self._carry_out(lambda: self._acceptor.forget(name), [])
+        self._execute(lambda: self._acceptor.forget(name), [])
 
-    def _carry_out(
+    def _execute(
         self, step: Callable[[], tuple[ReplicaEffect, ...]], replies: list[Message]
     ) -> bool:
         """Run a step of the acceptor. Only if this returns True may the replies be sent."""
@@ -101,11 +112,11 @@ class OwnReplica:
                     return False
                 for effect in step():
                     if isinstance(effect, Persist):
-                        self._place = self._store.append(effect.held)
+                        self._position = self._store.append(effect.held)
                     else:
                         replies.append(effect.message)
-                place = self._place
-            self._store.sync(place)
+                position = self._position
+            self._store.sync(position)
         except OSError as error:
             self._fail(error)
             return False

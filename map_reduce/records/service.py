@@ -1,4 +1,4 @@
-"""Read and change records and choose their members, on a node or a client.
+"""Reads and changes records on behalf of a node or a client.
 
 Example::
 
@@ -7,16 +7,16 @@ Example::
     record = birth.record()                            # nothing is sent: it exists, empty
     shard = birth.record("ledger/0")                   # another record of the same job
 
-    settled = records.change(record, lambda value: b"new" if value is None else None)
-    settled.changed                                    # whether this call wrote the value
-    settled.state.value                                # the committed value
+    outcome = records.change(record, lambda value: b"new" if value is None else None)
+    outcome.changed                                    # whether this call wrote the value
+    outcome.state.value                                # the committed value
     records.read(record).value                         # the latest committed value
     records.delete(record)                             # a tombstone; change() then raises Refused
 
 Any process that has ``birth.encode()`` and the id can do the same (``Birth.decode``). Masters take
-over and write by the changes of ``records/paxos.py``: ``records.change(record, taken_over(epoch,
-me, lease_s))``, ``records.change(record, fenced(epoch, payload))``. After :class:`Undecided`, read
-the record.
+over and write by the changes of ``records/lease.py``: ``records.change(record,
+take_over_lease(epoch, me, lease_s))``, ``records.change(record, fenced(epoch, payload))``. After
+:class:`Undecided`, read the record.
 
 ``docs/design/records.md`` has the guarantees. In short: always linearizable, and available if a
 majority of the record's members can be reached. A node answers others by :meth:`Records.handle`.
@@ -61,7 +61,7 @@ from map_reduce.records.record import Record
 from map_reduce.records.replica import OwnReplica
 from map_reduce.ring.lookup import replica_group
 from map_reduce.transport import Clock
-from map_reduce.transport.effects import AskAll
+from map_reduce.transport.effects import AskAll, never_enough
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.util.lazy import Log
 
@@ -83,7 +83,7 @@ REPLICAS_KNOWN_MAX = 4096
 
 
 class Records:
-    """Records for a node or a client; see above. Safe to use from many threads.
+    """Reads and changes records, and chooses their members. Safe to use from many threads.
 
     Args:
         peers: asks replicas. On a node, its handler answers this node's requests to itself.
@@ -164,14 +164,14 @@ class Records:
         with self._lock:
             members = self._proposer.known(record).members
         ask = {member: GetRecord(record.name, member.identity) for member in members}
-        replies = self._parallel.ask(ask, self._ask_s, lambda replies: False)
-        held = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
+        replies = self._parallel.ask(ask, self._ask_s, never_enough)
+        answering = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
         known = {**self.last_places, **self._places}
-        return tuple(known.get(m.identity, m.address) for m in members if m not in held)
+        return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
 
     def identities_of(self, members: tuple[Member, ...]) -> dict[Member, int]:
         """The identities of the replicas of the nodes that answer."""
-        return {member: one.identity for member, one in self.replicas_of(members).items()}
+        return {member: replica.identity for member, replica in self.replicas_of(members).items()}
 
     def read(self, record: Record, *, within_s: float = WITHIN_S) -> RecordState:
         """The committed state. A record never written has version 0 and the value None.
@@ -219,33 +219,33 @@ class Records:
         Raises:
             Unreachable: no replica answers, or the nodes at that place cannot be found.
         """
-        found = self._first_replicas(replica_group(self.locate(place), self._members_max))
-        return tuple(found)
+        replicas = self._first_replicas(replica_group(self.locate(place), self._members_max))
+        return tuple(replicas)
 
     def choose_odd_members(self, line: Sequence[Member]) -> Config:
         """Like :meth:`choose_members`, from the first of these nodes that answer, but an odd
         number: one more member costs a request and tolerates no more losses."""
-        found = self._first_replicas(replica_group(line, len(line)))
-        return tuple(found[: len(found) - 1 + len(found) % 2])
+        replicas = self._first_replicas(replica_group(line, len(line)))
+        return tuple(replicas[: len(replicas) - 1 + len(replicas) % 2])
 
     def _first_replicas(self, members: tuple[Member, ...]) -> list[Replica]:
-        found: list[Replica] = []
+        chosen: list[Replica] = []
         for start in range(0, len(members), self._members_max):
-            if len(found) < self._members_max:
+            if len(chosen) < self._members_max:
                 asked = members[start : start + self._members_max]
                 replicas = self.replicas_of(asked)
-                found += [replicas[member] for member in asked if member in replicas]
-        if not found:
+                chosen += [replicas[member] for member in asked if member in replicas]
+        if not chosen:
             names = ", ".join(map(str, members)) or "no nodes"
             raise Unreachable(f"none of {names} can store records, or none answers")
-        return found[: self._members_max]
+        return chosen[: self._members_max]
 
     def replicas_of(self, members: tuple[Member, ...]) -> dict[Member, Replica]:
         """The replicas of the nodes that answer. Each incarnation is asked once."""
         with self._lock:
             known = {m: self._replicas[m] for m in members if m in self._replicas}
         ask = {member: GetReplica() for member in members if member not in known}
-        replies = self._parallel.ask(ask, self._ask_s, lambda replies: False)
+        replies = self._parallel.ask(ask, self._ask_s, never_enough)
         new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaIs)}
         with self._lock:
             self._replicas.update(new)
@@ -270,12 +270,13 @@ class Records:
             self._replicas.clear()
 
     def sights(self, replicas: Sequence[Replica]) -> dict[Replica, Replica | None]:
-        """The replica that answers at each last address; None if a node says that it has none.
+        """Ask at the last address of each replica which replica is there now. The value is None if
+        the node there has none.
 
         Replicas that do not answer are left out.
         """
         ask: dict[Replica, Message] = {replica: GetReplica() for replica in replicas}
-        replies = self._parallel.ask(ask, self._ask_s, lambda replies: False)
+        replies = self._parallel.ask(ask, self._ask_s, never_enough)
         return {
             asked: reply.replica if isinstance(reply, ReplicaIs) else None
             for asked, reply in replies.items()
@@ -302,8 +303,8 @@ class Records:
         def left_s() -> float:
             return 0.0 if self._closing.is_set() else until_s - self._clock.now_s()
 
-        def carry_out(wanted: AskAll | BackOff) -> Replies:
-            return ask_all(wanted) if isinstance(wanted, AskAll) else back_off(wanted)
+        def execute(effect: AskAll | BackOff) -> Replies:
+            return ask_all(effect) if isinstance(effect, AskAll) else back_off(effect)
 
         def ask_all(ask: AskAll) -> Replies:
             timeout_s = min(self._ask_s, left_s())
@@ -320,18 +321,18 @@ class Records:
             self._closing.wait(max(0.0, min(self._dice.uniform(0, most_s), left_s())))
             return {}
 
-        return perform(procedure, carry_out, self._lock)
+        return perform(procedure, execute, self._lock)
 
     def _look_up(self, record: Record) -> None:
         """Also ask the replicas at the record's place on the ring: the known ones are silent."""
         try:
             self.look_for_replicas()
-            around = self.choose_members(identifier_of(names.job_of(record.name)))
+            nearby = self.choose_members(identifier_of(names.job_of(record.name)))
         except ClusterError as error:
             log.info("record %s could not be searched for on the ring: %s", record.name, error)
             return
         with self._lock:
-            self._proposer.also_ask(record, around)
+            self._proposer.also_ask(record, nearby)
 
 
 def _forget_oldest(known: dict[Any, Any]) -> None:

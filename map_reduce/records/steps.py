@@ -1,4 +1,9 @@
-"""Defines the requests that steps on records yield to their driver."""
+"""Defines the effects by which procedures use records.
+
+A procedure yields one of these effects, and receives the result or the error. On a node,
+:func:`execute_record_effect` executes them; in the simulators, ``testing/simulator/driver.py``
+does.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +27,15 @@ T = TypeVar("T")
 
 
 class ReadRecord(NamedTuple):
-    """Returns the record's RecordState. Raises Unreachable."""
+    """Read a record. The result is its RecordState. Raises Unreachable."""
 
     record: Record
     within_s: float
 
 
 class ChangeRecord(NamedTuple):
-    """Returns the Settled outcome. Raises Unreachable, Undecided, Refused."""
+    """Change a record's value. The result is a ChangeOutcome. Raises Unreachable, Undecided,
+    Refused."""
 
     record: Record
     change: ValueChange
@@ -37,7 +43,7 @@ class ChangeRecord(NamedTuple):
 
 
 class MoveRecord(NamedTuple):
-    """Returns the RecordState once the record has these members. Raises as ChangeRecord."""
+    """Give a record these members. The result is its new RecordState. Raises as ChangeRecord."""
 
     record: Record
     members: Config
@@ -45,32 +51,33 @@ class MoveRecord(NamedTuple):
 
 
 class ForgetRecord(NamedTuple):
-    """Drops what is known of the record's members, because this node no longer uses it."""
+    """Drop what is known of the record's members, because this node no longer uses it."""
 
     record: Record
 
 
 class FindSilent(NamedTuple):
-    """Returns the addresses of the record's members that do not answer now."""
+    """Find the addresses of the record's members that do not answer now."""
 
     record: Record
 
 
 class FindOwners(NamedTuple):
-    """Returns the owner of a place on the ring, and its successors. Raises ClusterError."""
+    """Find the owner of a place on the ring, and its successors. Raises ClusterError."""
 
     place: Identifier
 
 
 class FindReplicas(NamedTuple):
-    """Returns the replicas of the nodes that answer, by node."""
+    """Find the replicas of these nodes. The result is a dictionary by node, of those that
+    answer."""
 
     members: tuple[Member, ...]
 
 
 class SeeReplicas(NamedTuple):
-    """Returns the replica that answers at each one's address; None if a node says that it has none.
-    Replicas that do not answer are left out."""
+    """Ask at the address of each replica which replica is there now. The result is a dictionary,
+    with None if the node there has none. Replicas that do not answer are left out."""
 
     replicas: Sequence[Replica]
 
@@ -89,9 +96,9 @@ RecordWish = (
 RecordSteps = Generator[RecordWish, Any, T]
 
 
-def grant(records: Records, wish: RecordWish) -> Any:
-    """Carry out the request in this thread, and return the answer."""
-    match wish:
+def grant(records: Records, effect: RecordWish) -> Any:
+    """Execute the effect in this thread, and return its result."""
+    match effect:
         case ChangeRecord(record, change, within_s):
             return records.change(record, change, within_s=within_s)
         case ReadRecord(record, within_s):

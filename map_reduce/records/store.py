@@ -1,4 +1,4 @@
-"""New."""
+"""Defines the interface of a replica's record store, with an implementation in memory."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Protocol
 from map_reduce.records.paxos import (
     Held,
 )
+
+IDENTITY_BITS = 63
 
 
 class RecordStore(Protocol):
@@ -35,14 +37,14 @@ class RecordStore(Protocol):
         """The records that the store had when it was opened."""
 
     def append(self, held: Held) -> int:
-        """Replace the record of the same name; return the place up to which to :meth:`sync`.
+        """Replace the record of the same name; return the position up to which to :meth:`sync`.
 
         Raises:
             OSError: the write failed.
         """
 
-    def sync(self, place: int) -> None:
-        """Return once everything appended up to ``place`` is durable.
+    def sync(self, position: int) -> None:
+        """Return once everything appended up to ``position`` is durable.
 
         Raises:
             OSError: it is unknown whether it is durable.
@@ -57,9 +59,6 @@ class RecordStore(Protocol):
 
     def close(self) -> None:
         """Release everything. Appends that were not synchronised can be lost."""
-
-
-IDENTITY_BITS = 63
 
 
 def new_identity() -> int:
@@ -82,7 +81,7 @@ class MemoryRecordStore:
     def append(self, held: Held) -> int:
         return 0
 
-    def sync(self, place: int) -> None:
+    def sync(self, position: int) -> None:
         """Do nothing: memory does not survive a crash."""
 
     def renew(self, held: Iterable[Held]) -> None:

@@ -1,11 +1,17 @@
-"""New."""
+"""Decides when a node drops what it still keeps of deleted records.
+
+A deleted record's tombstone takes about 1 kB on each member. After a day, each holder makes sure
+that the tombstone is committed, and then *buries* the record: it remembers only the name
+(``paxos.py``). That is enough to answer that the record was deleted. Former members regularly ask
+about the records that they hold, and bury those that were deleted in their absence. Names are
+remembered for ``NAMES_KEPT_S``, and at most the latest ``NAMES_MAX``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
 from map_reduce.records.paxos import Held
-from map_reduce.records.repair_plan import Now
 
 TOMBSTONE_KEPT_S = 24 * 3600.0
 
@@ -26,7 +32,7 @@ class Burials:
         draw: a random number, evenly from 0 to 1.
     """
 
-    def __init__(self, now_s: Now, draw: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], draw: Callable[[], float]) -> None:
         self._now_s = now_s
         self._draw = draw
         self._due_s: dict[str, tuple[bool, float]] = {}
@@ -52,16 +58,14 @@ class Burials:
             del self._due_s[name]
 
 
-def forgettable(all_held: Iterable[Held], now_s: int, names_max: int = NAMES_MAX) -> list[str]:
+def forgettable(entries: Iterable[Held], now_s: int, names_max: int = NAMES_MAX) -> list[str]:
     """The buried names that need not be remembered any longer.
 
     ``now_s``: seconds since 1970, because names outlive restarts.
     """
-    buried = sorted(
-        ((held.buried_s, held.name) for held in all_held if held.buried_s), reverse=True
-    )
+    buried = sorted(((held.buried_s, held.name) for held in entries if held.buried_s), reverse=True)
     return [
         name
-        for place, (buried_s, name) in enumerate(buried)
-        if place >= names_max or now_s - buried_s > NAMES_KEPT_S
+        for rank, (buried_s, name) in enumerate(buried)
+        if rank >= names_max or now_s - buried_s > NAMES_KEPT_S
     ]

@@ -1,4 +1,4 @@
-"""Carries out the effects of steps with the threads and transport of a node."""
+"""Executes the effects of steps (``jobs/steps.py``) with the threads and transport of a node."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ THREADS_MAX = {
     Crew.KEEPERS: 8,
     Crew.CHECKERS: 2,
 }
-"""Threads of each crew. A master whose record cannot be reached keeps its thread until it can."""
+"""Threads of each group. A master whose record cannot be reached keeps its thread until it can."""
 
 
 class ThreadDriver:
@@ -55,23 +55,23 @@ class ThreadDriver:
         self._records = records
         self._blocks = blocks
         self._parallel = parallel
-        self._crews = {
-            crew: Threads(f"map-reduce-{crew.value}", threads_max=threads_max)
-            for crew, threads_max in THREADS_MAX.items()
+        self._groups = {
+            group: Threads(f"map-reduce-{group.value}", threads_max=threads_max)
+            for group, threads_max in THREADS_MAX.items()
         }
 
-    def start(self, crew: Crew, steps: Steps[None]) -> None:
-        """Run steps soon, in a thread of the crew. After :meth:`close` they are dropped."""
-        self._crews[crew].run(partial(self.finish, steps))
+    def start(self, group: Crew, steps: Steps[None]) -> None:
+        """Run steps soon, in a thread of the group. After :meth:`close` they are dropped."""
+        self._groups[group].run(partial(self.finish, steps))
 
     def finish(self, steps: Steps[T]) -> T:
         """Run steps in this thread. Raises what they raise."""
-        return perform(steps, self._grant)
+        return perform(steps, self._execute)
 
-    def _grant(self, wish: Wish) -> Any:
-        match wish:
-            case TakeTurn(turn):
-                return turn.acquire()
+    def _execute(self, effect: Wish) -> Any:
+        match effect:
+            case TakeTurn(lock):
+                return lock.acquire()
             case FetchBlock(ref):
                 return self._blocks.get(ref)
             case StoreBlock(name, data):
@@ -79,17 +79,17 @@ class ThreadDriver:
             case PutFile(ref, path):
                 return self._blocks.put_file(ref, Path(path))
             case Ask():
-                return self._peers.ask(wish)
+                return self._peers.ask(effect)
             case AskAll(messages, timeout_s, enough):
                 assert self._parallel is not None, "only masters ask all nodes at once"
                 assert timeout_s is not None, "masters say how long they wait"
                 return self._parallel.ask(messages, timeout_s, enough)
             case _:
-                return grant(self._records, wish)
+                return grant(self._records, effect)
 
     def close(self) -> None:
         """Drop waiting steps, and return when the running ones have ended."""
-        for threads in self._crews.values():
+        for threads in self._groups.values():
             threads.close()
         if self._parallel is not None:
             self._parallel.close()

@@ -1,4 +1,7 @@
-"""New."""
+"""Connects a node's masters and executor to its requests and its periodic work.
+
+Real nodes and simulated ones use the same tables.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ SIGNS_OF_LIFE_INTERVAL_S = 0.25
 
 
 class Round(NamedTuple):
-    """What a node does again and again.
+    """Work that a node repeats for as long as it runs.
 
     Args:
         pause_s: returns the time until the next round.
@@ -51,15 +54,17 @@ class Round(NamedTuple):
 
 
 class JobsHere(NamedTuple):
-    """The part of a node that deals with jobs: its own, and its attempts at those of others."""
+    """The part of a node that deals with jobs: the masters of its own jobs, and its attempts at the
+    tasks of any job."""
 
     masters: Masters
     attempts: Attempts
 
     def answers(self) -> RequestTable:
+        """Return the handler of each request about jobs."""
         masters, attempts = self.masters, self.attempts
 
-        def hear(report: AttemptReport | AttemptsRunning) -> Answer:
+        def receive(report: AttemptReport | AttemptsRunning) -> Answer:
             return masters.of(job_of(report)).hear(report)
 
         return {
@@ -68,8 +73,8 @@ class JobsHere(NamedTuple):
             GetTasks: lambda m: masters.of(m.job_id).tasks(m),
             CancelJob: lambda m: masters.cancel(m.job_id),
             ReleaseJob: masters.release,
-            ReportAttempts: lambda m: answer_each(m.reports, hear),
-            AttemptsRunning: hear,
+            ReportAttempts: lambda m: answer_each(m.reports, receive),
+            AttemptsRunning: receive,
             OrderAttempts: attempts.ordered,
             WatchJobs: masters.watched,
             AdoptJob: attempts.adopt,
@@ -78,14 +83,15 @@ class JobsHere(NamedTuple):
         }
 
     def rounds(self) -> Mapping[str, Round]:
+        """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher
         return {
-            "signs": Round(self._keep_house, lambda: SIGNS_OF_LIFE_INTERVAL_S),
+            "signs": Round(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
             "watch": Round(partial(in_one, watcher.step), lambda: watcher.pause_s),
             "ticks": Round(partial(in_one, masters.tick), lambda: masters.tick_s),
         }
 
-    def _keep_house(self) -> Steps[None]:
+    def _housekeeping(self) -> Steps[None]:
         yield from self.attempts.signs_of_life()
         self.masters.forget_expired()
         self.masters.tell_of_ends()

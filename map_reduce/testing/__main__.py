@@ -45,32 +45,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
         seed = None if options.seed is None else options.seed + number
         try:
             if options.bootstrap:
-                told = _bootstrap(options.nodes, seed)
+                summary = _check_bootstrap(options.nodes, seed)
             elif options.records:
-                told = _records(seed, options.seconds, number)
+                summary = _check_records(seed, options.seconds, number)
             else:
-                told = _faults(options.nodes, seed, options.seconds, number)
-            print(told, flush=True)
+                summary = _check_ring(options.nodes, seed, options.seconds, number)
+            print(summary, flush=True)
         except MapReduceError as error:
             failed += 1
             print(f"FAILED: {error}", flush=True)
     return 1 if failed else 0
 
 
-def _faults(nodes: int, seed: int | None, seconds: float, number: int) -> str:
+def _check_ring(nodes: int, seed: int | None, seconds: float, number: int) -> str:
     # Half of the rings store their blocks on disk.
     with ChaosCluster(nodes, seed=seed, keep_data=number % 2 == 0) as cluster:
         print(f"seed {cluster.seed}", flush=True)
         return str(ring_under_chaos(cluster, seconds))
 
 
-def _records(seed: int | None, seconds: float, number: int) -> str:
+def _check_records(seed: int | None, seconds: float, number: int) -> str:
     with ChaosCluster(5, seed=seed, keep_data=number % 2 == 0, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}", flush=True)
         return str(records_under_chaos(cluster, seconds))
 
 
-def _bootstrap(nodes: int, seed: int | None) -> str:
+def _check_bootstrap(nodes: int, seed: int | None) -> str:
     with ChaosCluster(1, seed=seed) as cluster:
         known = cluster.draw.randint(1, nodes - 1)
         result = start_while_the_seed_dies(cluster, nodes - 1, known)

@@ -1,4 +1,4 @@
-"""Test a ring of real processes: its blocks, and its records.
+"""Checks a ring of real processes, and its blocks, under random faults.
 
 Nodes are killed, paused, restarted with and without their blocks, added and stopped, as the
 cluster's seed decides, while a client stores blocks. The faults stay within the limits of
@@ -8,17 +8,6 @@ Afterwards, when all nodes run again:
 - the ring is ideal (R1 to R5 of ``ring/invariants.py``, all lists and predecessors);
 - every acknowledged block can be read, and has all its copies;
 - a lookup through any node finds the owner.
-
-**Records.** Clients read, write, compare and add, on a few records, while nodes are killed, paused
-and restarted, some without their stored records. Afterwards, for each record:
-
-- the history of all operations is linearizable, by the checker that the simulator also uses;
-- all its members are running nodes;
-- a client that knows only the record's birth certificate reads the same value as the others.
-
-The faults stay within the limits that records promise to survive. A second node loses its stored
-records only after all records have been moved away from the first one. Pauses, and deaths of nodes
-that keep their records, hit up to three nodes at a time.
 """
 
 from __future__ import annotations
@@ -81,7 +70,7 @@ class ChaosResult:
         )
 
 
-class _Writer:
+class _BlockWriter:
     """A client that stores blocks one after another, despite all faults."""
 
     def __init__(self, access: Access, draw: random.Random) -> None:
@@ -122,10 +111,10 @@ def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
     """
     result = ChaosResult(cluster.seed, seconds)
     access = cluster.access()
-    writer = _Writer(access, random.Random(cluster.seed))
+    writer = _BlockWriter(access, random.Random(cluster.seed))
     try:
         try:
-            _hurt(cluster, time.monotonic() + seconds, result)
+            _inject_faults(cluster, time.monotonic() + seconds, result)
         finally:
             writer.end()
         cluster.heal()
@@ -142,7 +131,7 @@ def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
     return result
 
 
-def _hurt(cluster: ChaosCluster, until_s: float, result: ChaosResult) -> None:
+def _inject_faults(cluster: ChaosCluster, until_s: float, result: ChaosResult) -> None:
     draw = cluster.draw
     losses = 0
     while time.monotonic() < until_s:

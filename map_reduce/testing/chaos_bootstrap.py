@@ -1,4 +1,12 @@
-"""New."""
+"""Checks that nodes that start together never form two rings if their seed dies.
+
+Many nodes start at the same time, and the one that all of them join, the *seed*, is killed.
+
+There are two correct outcomes. Usually, all nodes that started form one ideal ring. If only a few
+had joined, they cannot distinguish a death from a broken network: then they are cut off, serve
+nothing and say so. In both cases, nodes that could not join end with a message. There are never
+two rings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""New."""
+"""Checks the records of a ring of real processes under random faults.
+
+Clients read, write, compare and add, on a few records, while nodes are killed, paused and
+restarted, some without their stored records. Afterwards, for each record:
+
+- the history of all operations is linearizable, by the checker that the simulator also uses;
+- all its members are running nodes;
+- a client that knows only the record's birth certificate reads the same value as the others.
+
+The faults stay within the limits that records promise to survive. A second node loses its stored
+records only after all records have been moved away from the first one. Pauses, and deaths of nodes
+that keep their records, hit up to three nodes at a time.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +45,7 @@ RECORDS_PAUSE_S_MAX = 4.0
 RECORDS_REST_S_MAX = 0.8
 THINK_S_MAX = 0.1
 WITHIN_S = 3.0
-CARED_S_MAX = 90.0
+REPAIR_S_MAX = 90.0
 
 STEP = 1_000_000
 """Written values are multiples of this, so that they differ despite additions."""
@@ -71,17 +83,19 @@ def records_under_chaos(
     watcher = cluster.access()
     try:
         watcher.members()
-        records = [_born(watcher, number) for number in range(RECORDS)]
-        users = [_User(cluster, records, number) for number in range(clients)]
+        records = [_create_record(watcher, number) for number in range(RECORDS)]
+        users = [_RecordClient(cluster, records, number) for number in range(clients)]
         try:
-            _hurt_records(cluster, watcher, records, time.monotonic() + seconds, result)
+            _inject_faults(cluster, watcher, records, time.monotonic() + seconds, result)
         finally:
             for user in users:
                 user.end()
         cluster.heal()
-        _await_cared(cluster, watcher, records)
+        _await_repair(cluster, watcher, records)
         for record in records:
-            _judge(cluster, record, watcher, [one for user in users for one in user.history])
+            _check_history(
+                cluster, record, watcher, [entry for user in users for entry in user.history]
+            )
             result.epochs += watcher.records.read(record).epoch
         for user in users:
             result.operations += user.outcomes
@@ -92,13 +106,14 @@ def records_under_chaos(
     return result
 
 
-def _born(access: Access, number: int) -> Record:
+def _create_record(access: Access, number: int) -> Record:
+    """Create a record with members from the ring."""
     nonce = time.time_ns().to_bytes(16, "big")
     members = access.records.choose_members(identifier_of(f"record {number}"))
     return Birth(b"%d" % number, nonce, members).record()
 
 
-class _User:
+class _RecordClient:
     """A client with its own thread and connection."""
 
     def __init__(self, cluster: ChaosCluster, records: Sequence[Record], number: int) -> None:
@@ -106,7 +121,7 @@ class _User:
         self._access.members()  # learn all nodes, to connect through any of them
         self._records = records
         self._draw = random.Random(f"{cluster.seed}/{number}")
-        self._news = itertools.count(number + 1, 1000)  # no other client writes these values
+        self._new_values = itertools.count(number + 1, 1000)  # no other client writes these values
         self._seen: dict[str, int] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"map-reduce-chaos-{number}")
@@ -123,7 +138,7 @@ class _User:
         while not self._stop.wait(self._draw.uniform(0, THINK_S_MAX)):
             record = self._draw.choice(self._records)
             kind = self._draw.choice(("read", "read", "write", "cas", "cas", "add", "add"))
-            new, old = next(self._news) * STEP, self._seen.get(record.name, 0)
+            new, old = next(self._new_values) * STEP, self._seen.get(record.name, 0)
             if kind == "read":
                 self._read(record)
             elif kind == "write":
@@ -157,7 +172,7 @@ class _User:
 
         called = time.monotonic_ns()
         try:
-            settled = self._access.records.change(record, of_bytes, within_s=WITHIN_S)
+            outcome = self._access.records.change(record, of_bytes, within_s=WITHIN_S)
         except Undecided:
             self.outcomes["undecided"] += 1
             self.history.append((record, Operation(kind, arguments, called, place=NEVER)))
@@ -165,8 +180,8 @@ class _User:
         except Unreachable:
             self.outcomes["not done"] += 1
             return
-        self._seen[record.name] = _number(settled.state.value)
-        self._note(record, _done(kind, arguments, called, settled))
+        self._seen[record.name] = _number(outcome.state.value)
+        self._note(record, _completed_operation(kind, arguments, called, outcome))
 
     def _note(self, record: Record, operation: Operation) -> None:
         self.outcomes["done"] += 1
@@ -181,9 +196,11 @@ def _if_equal(old: int, new: int) -> Callable[[int], int | None]:
     return lambda value: new if value == old else None
 
 
-def _done(kind: str, arguments: tuple[int, ...], called: int, settled: Settled) -> Operation:
-    result: int | bool = settled.changed if kind == "cas" else _number(settled.state.value)
-    place = 2 * settled.state.version + int(not settled.changed)
+def _completed_operation(
+    kind: str, arguments: tuple[int, ...], called: int, outcome: Settled
+) -> Operation:
+    result: int | bool = outcome.changed if kind == "cas" else _number(outcome.state.value)
+    place = 2 * outcome.state.version + int(not outcome.changed)
     return Operation(kind, arguments, called, time.monotonic_ns(), result, place)
 
 
@@ -191,7 +208,7 @@ def _number(value: bytes | None) -> int:
     return int(value) if value else 0
 
 
-def _hurt_records(
+def _inject_faults(
     cluster: ChaosCluster,
     watcher: Access,
     records: Sequence[Record],
@@ -199,7 +216,7 @@ def _hurt_records(
     result: RecordChaosResult,
 ) -> None:
     draw = cluster.draw
-    keeps = cluster.nodes[0].data_folder is not None
+    keeps_data = cluster.nodes[0].data_folder is not None
     while time.monotonic() < until_s:
         time.sleep(draw.uniform(0.05, RECORDS_REST_S_MAX))
         kind = draw.choice(("kill", "kill", "pause", "pause", "restart", "lose"))
@@ -208,61 +225,66 @@ def _hurt_records(
             cluster.restart_random()
         elif kind == "pause" and away < AWAY_MAX:
             cluster.pause_random(draw.uniform(0.1, RECORDS_PAUSE_S_MAX))
-        elif kind == "kill" and away < AWAY_MAX and keeps and len(cluster.running) > 1:
+        elif kind == "kill" and away < AWAY_MAX and keeps_data and len(cluster.running) > 1:
             cluster.kill_random()
         elif kind == "lose":
-            _await_cared(cluster, watcher, records)
+            _await_repair(cluster, watcher, records)
             node = draw.choice(cluster.running)
             if draw.random() < 0.5:
                 cluster.kill(node)
                 time.sleep(draw.uniform(0.1, 3.0))
             cluster.restart(node, keep_data=False)
-            _await_cared(cluster, watcher, records)
+            _await_repair(cluster, watcher, records)
         else:
             continue
         result.faults[kind] += 1
 
 
-def _await_cared(cluster: ChaosCluster, watcher: Access, records: Sequence[Record]) -> None:
-    """Wait until all nodes run, and the records' members are these nodes, with their stored
-    records.
+def _await_repair(cluster: ChaosCluster, watcher: Access, records: Sequence[Record]) -> None:
+    """Restart all nodes, and wait until no record has a lost member any more.
 
     Raises:
         ClusterError: a record was not moved in time; the message has the record and its members.
     """
     cluster.heal()
-    until_s = time.monotonic() + CARED_S_MAX
+    until_s = time.monotonic() + REPAIR_S_MAX
     for record in records:
         while True:
-            problem = _problem(watcher, record)
+            problem = _repair_problem(watcher, record)
             if problem is None:
                 break
             if time.monotonic() > until_s:
-                raise ClusterError(f"nobody looks after record {record.name}: {problem}")
+                raise ClusterError(f"record {record.name} was not repaired: {problem}")
             time.sleep(0.1)
 
 
-def _problem(watcher: Access, record: Record) -> str | None:
+def _repair_problem(watcher: Access, record: Record) -> str | None:
+    """Return why the record still needs repair, or None."""
     try:
         watcher.members()
         state = watcher.records.read(record, within_s=WITHIN_S)
     except (Unreachable, NoNodeError) as error:
         return str(error)
-    sights = watcher.records.sights([one for config in state.configs for one in config])
-    lost = [str(one) for config in state.configs for one in config if sights.get(one) != one]
+    responders = watcher.records.sights([replica for config in state.configs for replica in config])
+    lost = [
+        str(replica)
+        for config in state.configs
+        for replica in config
+        if responders.get(replica) != replica
+    ]
     if lost or len(state.configs) == 2:
         return f"of its members {', '.join(map(str, state.configs[-1]))}, {lost} are gone"
     return None
 
 
-def _judge(
+def _check_history(
     cluster: ChaosCluster,
     record: Record,
     watcher: Access,
     history: Sequence[tuple[Record, Operation]],
 ) -> None:
     """Raises ClusterError if the record's history is not linearizable, or the record is lost."""
-    operations = [operation for of, operation in history if of == record]
+    operations = [operation for target, operation in history if target == record]
     with cluster.access() as newcomer:
         for access in (watcher, newcomer):
             called = time.monotonic_ns()

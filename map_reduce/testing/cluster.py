@@ -127,22 +127,22 @@ class ChaosCluster:
             self.close()
             raise
 
-    def _in(self, *states: str) -> list[ChaosNode]:
+    def _nodes_in(self, *states: str) -> list[ChaosNode]:
         return [node for node in self.nodes if node.state in states]
 
     @property
     def running(self) -> list[ChaosNode]:
         """Nodes whose process runs."""
-        return self._in("running")
+        return self._nodes_in("running")
 
     @property
     def paused(self) -> list[ChaosNode]:
-        return self._in("paused")
+        return self._nodes_in("paused")
 
     @property
     def down(self) -> list[ChaosNode]:
         """Nodes that were killed or stopped, and not restarted."""
-        return self._in("down")
+        return self._nodes_in("down")
 
     def node_at(self, address: Address | str) -> ChaosNode:
         """Return the node at this address. Raises KeyError if there is none."""
@@ -195,7 +195,7 @@ class ChaosCluster:
         """
         join = [node.address for node in self.running[:3]]
         numbers = [next(self._numbers) for _ in range(count)]
-        launches = [self._launch(0, join, self._folder_of(number)) for number in numbers]
+        launches = [self._launch(0, join, self._data_folder(number)) for number in numbers]
         meanwhile()
         added, refusals = [], []
         for launch, number in zip(launches, numbers, strict=True):
@@ -203,12 +203,12 @@ class ChaosCluster:
                 up = self._await(launch)
             except NoNodeError as error:
                 refusals.append(error)
-                self._tell(f"{number} was refused")
+                self._log_event(f"{number} was refused")
                 continue
-            node = ChaosNode(number, up.address, up.process, self._folder_of(number))
+            node = ChaosNode(number, up.address, up.process, self._data_folder(number))
             self.nodes.append(node)
             added.append(node)
-            self._tell(f"added {node.number} ({node.address})")
+            self._log_event(f"added {node.number} ({node.address})")
         return added, refusals
 
     def kill(self, *nodes: ChaosNode) -> None:
@@ -220,7 +220,7 @@ class ChaosCluster:
                 node.state = "down"
         for node in victims:
             node.process.wait()
-            self._tell(f"killed {node.number}")
+            self._log_event(f"killed {node.number}")
 
     def stop(self, node: ChaosNode) -> None:
         """Tell a node to stop normally, and wait until it has ended.
@@ -240,7 +240,7 @@ class ChaosCluster:
         finally:
             with self._lock:
                 node.state = "down"
-        self._tell(f"stopped {node.number}")
+        self._log_event(f"stopped {node.number}")
 
     def pause(self, node: ChaosNode, for_s: float | None = None) -> None:
         """Send SIGSTOP: the node does not answer until :meth:`resume`, or for ``for_s`` seconds."""
@@ -249,7 +249,7 @@ class ChaosCluster:
                 return
             os.kill(node.pid, signal.SIGSTOP)
             node.state = "paused"
-        self._tell(f"paused {node.number}" + ("" if for_s is None else f" for {for_s:.1f} s"))
+        self._log_event(f"paused {node.number}" + ("" if for_s is None else f" for {for_s:.1f} s"))
         if for_s is not None:
             timer = threading.Timer(for_s, self.resume, [node])
             self._timers.append(timer)
@@ -263,7 +263,7 @@ class ChaosCluster:
                     continue
                 os.kill(node.pid, signal.SIGCONT)
                 node.state = "running"
-            self._tell(f"resumed {node.number}")
+            self._log_event(f"resumed {node.number}")
 
     def restart(self, node: ChaosNode, *, keep_data: bool = True) -> None:
         """Start a node again at its address. If it is not down, kill it first.
@@ -289,13 +289,13 @@ class ChaosCluster:
                 node.process = self._await(launch).process
                 break
             except NoNodeError:
-                self._tell(f"{node.number} was refused")
+                self._log_event(f"{node.number} was refused")
                 if not remaining:
                     raise
         with self._lock:
             node.state = "running"
         kept = " with its data" if keep_data and node.data_folder is not None else ""
-        self._tell(f"restarted {node.number}{kept}")
+        self._log_event(f"restarted {node.number}{kept}")
 
     def heal(self) -> None:
         """Resume and restart all nodes."""
@@ -305,7 +305,7 @@ class ChaosCluster:
 
     def kill_random(self, count: int = 1) -> list[ChaosNode]:
         """Kill ``count`` running or paused nodes, chosen by the seed, and return them."""
-        victims = self.draw.sample(self._in("running", "paused"), count)
+        victims = self.draw.sample(self._nodes_in("running", "paused"), count)
         self.kill(*victims)
         return victims
 
@@ -355,7 +355,7 @@ class ChaosCluster:
         return report.whole and members == {node.address for node in self.running}
 
     def await_report(
-        self, holds: Callable[[RingReport], bool], what: str, timeout_s: float
+        self, holds: Callable[[RingReport], bool], condition: str, timeout_s: float
     ) -> RingReport:
         """Ask for the state of the ring until ``holds`` is true. Raises ClusterError after
         ``timeout_s``."""
@@ -371,7 +371,7 @@ class ChaosCluster:
                     return report
                 last = report_text(report)
             if time.monotonic() > deadline_s:
-                raise ClusterError(f"not within {timeout_s:g} s: {what}\n{last}{self.told()}")
+                raise ClusterError(f"not within {timeout_s:g} s: {condition}\n{last}{self.told()}")
             time.sleep(POLL_S)
 
     def dump_stacks(self) -> None:
@@ -425,11 +425,11 @@ class ChaosCluster:
             lines = self.log_path.read_text(errors="replace").splitlines()[-LOG_LINES:]
             raise NoNodeError("\n".join([f"{error}; the nodes' last lines:", *lines])) from error
 
-    def _folder_of(self, number: int) -> Path | None:
+    def _data_folder(self, number: int) -> Path | None:
         return self._folder / str(number) if self._keep_data else None
 
-    def _tell(self, what: str) -> None:
-        self.story.append(f"{time.monotonic() - self._start_s:8.2f} s  {what}")
+    def _log_event(self, event: str) -> None:
+        self.story.append(f"{time.monotonic() - self._start_s:8.2f} s  {event}")
 
     def told(self) -> str:
         """Return the seed and all faults, for an error message."""

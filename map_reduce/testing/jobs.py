@@ -1,23 +1,14 @@
-"""Run your own job under faults, and compare its result with that of a sequential run.
+"""Runs a user's job on real processes that die and freeze, and checks its result.
 
-**On a ring of real processes** that die and freeze (:func:`run_under_chaos`)::
+Faults are injected in rounds::
 
-    hurt ── kill or pause, at most (nodes - 1) // 2 at a time ──▶ restart them, await all copies
-      ▲                                                                      │
-      └────────────────────── until the job has ended ◀──────────────────────┘
+    kill or pause, at most (nodes - 1) // 2 at a time ──▶ restart them, await all copies
+      ▲                                                                 │
+      └─────────────────── until the job has ended ◀────────────────────┘
 
 A ring of this size must survive these faults (docs/reliability.md). So any other result than that
-of one loop is a defect: in the library, or in functions that return different values for the same
-input.
-
-**On a simulated cluster** (:func:`simulate`), with hundreds of random fault schedules each minute.
-The scheduler, the records of the ring, the takeovers and the code that runs tasks are those of a
-real node. The network, the clocks and the deaths of nodes are simulated (``testing/simulator/world.py``):
-nothing waits, no process starts, and a seed repeats a run. Your functions run in this process.
-
-    a plan from the seed ── masters die, nodes pause, messages are lost and doubled ──▶ the job
-                                                                                        │
-    one loop over the same data ──▶ the same results, the same counters? ◀──────────────┘
+of the sequential run is a defect: in the library, or in functions that return different values for
+the same input.
 """
 
 from __future__ import annotations
@@ -95,10 +86,10 @@ def run_under_chaos(
         pause_s = last_s * nodes * slots / max(1, len(records))
         problem = ""
         result: dict[Any, Any] = {}
-        with cluster.server() as server, _Hurting(cluster) as hurting:
+        with cluster.server() as server, _FaultInjector(cluster) as injector:
             try:
-                stretched = _Stretched(map if reads_files else partial(_map_record, map), pause_s)
-                job = server.startup(sent, stretched, reduce, combine)
+                slowed = _SlowedMap(map if reads_files else partial(_map_record, map), pause_s)
+                job = server.startup(sent, slowed, reduce, combine)
                 result = job.result(timeout_s)
             except MapReduceError as error:
                 problem = f"the job ended with {type(error).__name__}: {error}"
@@ -106,11 +97,11 @@ def run_under_chaos(
             problem = "the answer is not that of the sequential run: " + difference(
                 result, expected
             )
-        problem = problem or hurting.problem
+        problem = problem or injector.problem
         if problem:
-            replay = f"run_under_chaos(..., seed={cluster.seed}, nodes={nodes}) hurts alike again"
+            replay = f"run_under_chaos(..., seed={cluster.seed}, nodes={nodes}) repeats the faults"
             raise AssertionError("\n".join([problem, replay, *cluster.story]))
-        return ChaosRun(cluster.seed, result, hurting.faults, tuple(cluster.story))
+        return ChaosRun(cluster.seed, result, injector.faults, tuple(cluster.story))
 
 
 def _are_files(data: Any) -> bool:
@@ -130,7 +121,7 @@ def _map_record(map: MapFunction, index: int, record: SentRecord) -> list[Any]:
         return list(map(key, value))
 
 
-class _Stretched:
+class _SlowedMap:
     """A map function with a pause before each record."""
 
     def __init__(self, map: MapFunction, pause_s: float) -> None:
@@ -142,7 +133,7 @@ class _Stretched:
         return self._map(key, value)
 
 
-class _Hurting:
+class _FaultInjector:
     """A thread that injects faults into a cluster during the ``with`` block."""
 
     def __init__(self, cluster: ChaosCluster) -> None:
@@ -152,7 +143,7 @@ class _Hurting:
         self.faults = 0
         self.problem = ""
 
-    def __enter__(self) -> _Hurting:
+    def __enter__(self) -> _FaultInjector:
         self._thread.start()
         return self
 
@@ -162,12 +153,12 @@ class _Hurting:
 
     def _run(self) -> None:
         try:
-            while self._hurt():
+            while self._inject():
                 self._heal()
         except MapReduceError as error:
             self.problem = f"the ring did not heal: {error}"
 
-    def _hurt(self) -> bool:
+    def _inject(self) -> bool:
         """Hit as many nodes as a ring of this size survives; return whether to continue."""
         cluster, draw = self._cluster, self._cluster.draw
         for _ in range((len(cluster.nodes) - 1) // 2):

@@ -1,4 +1,28 @@
-"""Checks whether a history of operations on a record is linearizable."""
+"""Checks whether a history of operations on one record is linearizable.
+
+The method is that of Wing and Gong ("Testing and verification for concurrent objects", 1993):
+find an order of the operations in which each takes effect between its call and its return, and
+each result is the one that the register would have given. Lowe's improvement ("Testing for
+linearizability", 2017) remembers the pairs (operations done, value) that were tried, so that
+none is tried twice. Only positive amounts are added.
+
+An operation whose outcome is unknown has no return: it can take effect at any time after its
+call, or never.
+
+Four rules shorten the search; each only leaves out orders for which there is an equivalent one:
+
+- An operation that can come next, never changes anything and has the right result comes next.
+- An operation with unknown outcome is left out where it would change nothing.
+- Of two equal operations with unknown outcome, the one that was called first comes first.
+- If a result needs a value that no remaining operation can produce, this order fails.
+
+The value is a number, 0 at first. The operations::
+
+    read               result: the value
+    write (new)        result: ignored
+    cas (old, new)     result: whether the value was old; if so it is new now
+    add (amount)       result: the value afterwards
+"""
 
 from __future__ import annotations
 
@@ -69,7 +93,7 @@ def explain(history: Sequence[Operation]) -> str | None:
         for state in _steps(operations, done, value):
             if state not in tried:
                 tried.add(state)
-                if _is_alive(operations, *state):
+                if _is_feasible(operations, *state):
                     todo.append(state)
     stuck = "; ".join(str(operations[index]) for index in _next(operations, best[0]))
     return f"not linearizable: with the value {best[1]} none of these can come next: {stuck}"
@@ -87,25 +111,25 @@ def _steps(operations: Sequence[Operation], done: int, value: int) -> list[tuple
             if following == value or kind in alike:
                 continue
             alike.add(kind)
-        elif following == value and _only_looks(operation):
+        elif following == value and _is_read_only(operation):
             return [(done | 1 << index, value)]
         if following is not None:
             steps.append((done | 1 << index, following))
     return steps[::-1]
 
 
-def _only_looks(operation: Operation) -> bool:
+def _is_read_only(operation: Operation) -> bool:
     """Whether the operation changes nothing, at any place in the order. A write of the present
     value does not count, because a later place may need it."""
     return operation.kind == "read" or (operation.kind == "cas" and not operation.result)
 
 
-def _is_alive(operations: Sequence[Operation], done: int, value: int) -> bool:
+def _is_feasible(operations: Sequence[Operation], done: int, value: int) -> bool:
     """Whether the remaining operations can still produce all values that results need."""
     wanted: set[int] = set()
-    to_be_had = {value}
+    producible = {value}
     spare = 0  # number of additions with unknown outcome
-    for index in range(_first_left(done), len(operations)):
+    for index in range(_first_remaining(done), len(operations)):
         if done >> index & 1:
             continue
         operation = operations[index]
@@ -116,23 +140,25 @@ def _is_alive(operations: Sequence[Operation], done: int, value: int) -> bool:
                 if known and operation.result is not None:
                     wanted.add(operation.result)
             case "write":
-                to_be_had.add(arguments[0])
+                producible.add(arguments[0])
             case "cas":
                 if not known or operation.result:
-                    to_be_had.add(arguments[1])
+                    producible.add(arguments[1])
                 if known and operation.result:
                     wanted.add(arguments[0])
             case _:
                 if known and operation.result is not None:
                     wanted.add(operation.result - arguments[0])
-                    to_be_had.add(operation.result)
+                    producible.add(operation.result)
                 else:
                     spare += arguments[0]
-    missing = wanted - to_be_had
-    return all(any(0 < one - low <= spare for low in to_be_had) for one in missing)
+    missing = wanted - producible
+    return all(
+        any(0 < needed_value - low <= spare for low in producible) for needed_value in missing
+    )
 
 
-def _first_left(done: int) -> int:
+def _first_remaining(done: int) -> int:
     """Return the lowest bit that is not set."""
     return (~done & (done + 1)).bit_length() - 1
 
@@ -145,7 +171,7 @@ def _next(operations: Sequence[Operation], done: int) -> list[int]:
     """
     first_return = NEVER
     candidates = []
-    for index in range(_first_left(done), len(operations)):
+    for index in range(_first_remaining(done), len(operations)):
         if done >> index & 1:
             continue
         operation = operations[index]

@@ -1,4 +1,4 @@
-"""New."""
+"""Runs a job in one loop, as the reference for its distributed runs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from map_reduce.counters import telling
 from map_reduce.errors import shortened
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.util.ordering import in_order
+
+SHOWN_MAX = 5
 
 
 def sequential(
@@ -62,9 +64,6 @@ def run_loop(
         by = None if sort_values is True else sort_values
         groups = {k: in_order(values, by) for k, values in groups.items()}
     return {k: reduce(k, groups[k]) for k in (in_order(groups) if sort else groups)}
-
-
-SHOWN_MAX = 5
 
 
 def difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:

@@ -1,4 +1,14 @@
-"""New."""
+"""Runs a user's job on a simulated cluster, and checks its result.
+
+Hundreds of random fault schedules run each minute. The scheduler, the records of the ring, the
+takeovers and the code that runs tasks are those of a real node. The network, the clocks and the
+deaths of nodes are simulated (``testing/simulator/``): nothing waits, no process starts, and a seed
+repeats a run. The user's functions run in this process::
+
+    a plan from the seed ── masters die, nodes pause, messages are lost and doubled ──▶ the job
+                                                                                        │
+    one loop over the same data ──▶ the same results, the same counters? ◀──────────────┘
+"""
 
 from __future__ import annotations
 
@@ -69,13 +79,13 @@ def simulate(
         FunctionError, InputTypeError: the functions or the data cannot be sent to nodes.
         Exception: what the functions raise in the sequential run.
     """
-    job = _Job(data, Job(map, reduce, combine, sort=sort, sort_values=sort_values))
+    job = _SimulatedJob(data, Job(map, reduce, combine, sort=sort, sort_values=sort_values))
     runs = faults = takeovers = attempts = 0
     for seed in seeds:
         plan = draw_plan(seed)
         outcome = job.run(plan)
         if outcome.violation is not None:
-            raise AssertionError(job.told(plan, outcome.violation))
+            raise AssertionError(job.describe_failure(plan, outcome.violation))
         runs += 1
         faults += len(plan.acts)
         takeovers += outcome.takeovers
@@ -83,7 +93,9 @@ def simulate(
     return Simulated(job.expected, runs, faults, takeovers, attempts)
 
 
-class _Job:
+class _SimulatedJob:
+    """A user's job with its sequential result, ready to be run under any plan."""
+
     def __init__(
         self,
         data: Any,
@@ -123,37 +135,39 @@ class _Job:
             keys, values = unpickle(part)
             result.update(zip(keys, values, strict=True))
         if result != self.expected:
-            told = difference(result, self.expected)
-            return f"the answer is not that of the sequential run: {told}"
+            differences = difference(result, self.expected)
+            return f"the answer is not that of the sequential run: {differences}"
         if self._sorts and repr(list(result)) != repr(list(self.expected)):
             return "the results are not in the order of keys"
         if self._counters is not None and counters != self._counters:
-            told = difference(counters, self._counters)
-            return f"the counters are not those of the sequential run: {told}"
+            differences = difference(counters, self._counters)
+            return f"the counters are not those of the sequential run: {differences}"
         return None
 
-    def told(self, plan: JobPlan, violation: str) -> str:
+    def describe_failure(self, plan: JobPlan, violation: str) -> str:
         """Describe the failure, the smallest set of faults that still causes it, and how to repeat
         it."""
-        lines = [f"seed {plan.seed}: {_said(violation)}"]
-        if (still := self.run(plan.keeping(())).violation) is not None:
-            lines.append(f"so it is where nothing happens to the nodes: {_said(still)}")
+        lines = [f"seed {plan.seed}: {_without_rule_number(violation)}"]
+        if (without_faults := self.run(plan.keeping(())).violation) is not None:
+            lines.append(
+                f"it also fails without any fault of a node: {_without_rule_number(without_faults)}"
+            )
         else:
             kept = plan.keeping(shrink(len(plan.acts), partial(self._fails, plan)))
-            lines += [f"with no more faults than these it fails, too, on {kept.nodes} nodes:"]
+            lines += [f"it also fails with only these faults, on {kept.nodes} nodes:"]
             lines += [f"  {act}" for act in kept.acts] + ["  messages lost"] * bool(kept.loss)
         lines.append(f"again: simulate(..., seeds=[{plan.seed}])")
         if not os.environ.get("PYTHONHASHSEED") and sys.flags.hash_randomization:
             lines.append(
-                "(to the letter with PYTHONHASHSEED=0 in both runs: keys are spread by their "
-                "hashes, which this process has drawn)"
+                "(to repeat it exactly, set PYTHONHASHSEED=0 in both runs: keys are spread by "
+                "their hashes, which differ between processes)"
             )
         return "\n".join(lines)
 
-    def _fails(self, plan: JobPlan, some: list[int]) -> bool:
-        return self.run(plan.keeping(some)).violation is not None
+    def _fails(self, plan: JobPlan, numbers: list[int]) -> bool:
+        return self.run(plan.keeping(numbers)).violation is not None
 
 
-def _said(violation: str) -> str:
-    """Remove the number of the judge's rule."""
+def _without_rule_number(violation: str) -> str:
+    """Remove the number of the judge's rule from its message."""
     return re.sub(r"^J\d: ", "", violation)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.jobs.executor import state
-from map_reduce.jobs.master import journal, master, watcher
+from map_reduce.jobs.master import journal, watcher
 from map_reduce.jobs.scheduling import ledger, recovery, scheduler
 from map_reduce.jobs.scheduling.tasks import Finish
 from map_reduce.messages import AttemptId, MapWork
@@ -108,7 +108,7 @@ MUTANTS: dict[str, JobMutant] = {
     "only-the-first-of-a-batch-goes": JobMutant(
         peers.Outbox, "take", _first_only(peers.Outbox.take)
     ),
-    "old-masters-write": JobMutant(master, "fenced", _unfenced),
+    "old-masters-write": JobMutant(journal, "fenced", _unfenced),
     "attempts-of-no-epoch": JobMutant(
         scheduler,
         "AttemptId",

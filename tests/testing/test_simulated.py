@@ -126,7 +126,7 @@ def test_faults_without_which_it_would_not_fail_are_told():
         simulate(LINES, words, total, seeds=[plan.seed for plan in plans])
     told = str(raised.value)
     assert "the job has not ended" in told
-    assert re.search(r"with no more faults than these .*:\n  +\d+\.\d\d s: \w+ the master", told)
+    assert re.search(r"with only these faults.*:\n  +\d+\.\d\d s: \w+ the master", told)
 
 
 def test_an_exception_of_a_users_function_is_raised():

@@ -1,4 +1,4 @@
-"""New."""
+"""Holds the state that all nodes of a simulated run share."""
 
 from __future__ import annotations
 

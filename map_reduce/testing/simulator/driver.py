@@ -1,4 +1,4 @@
-"""New."""
+"""Executes the effects of steps (``jobs/steps.py``, ``records/steps.py``) in virtual time."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ from map_reduce.transport.effects import AskAll, Sleep
 
 T = TypeVar("T")
 
-TURN_S = 0.001
-"""Pause between two checks whether another process's turn is over."""
+LOCK_POLL_S = 0.001
+"""Pause between two checks whether another process has released a lock."""
 
 BACK_OFF_US = 5_000
 BACK_OFF_US_MAX = 500_000
 
 
 class RingAround(Protocol):
-    """The ring around a node: owners of places, and blocks."""
+    """What a driver needs of the ring: the owners of places, and blocks."""
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]: ...
 
@@ -76,38 +76,38 @@ class VirtualDriver:
         self,
         host: Host,
         proposer: Proposer,
-        around: RingAround,
+        ring: RingAround,
         draws: Draws,
         *,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
         self.proposer = proposer
         self._host = host
-        self._around = around
+        self._ring = ring
         self._draws = draws
         self._timeout_s = timeout_s
 
-    def start(self, crew: Crew, steps: Steps[None]) -> None:
+    def start(self, group: Crew, steps: Steps[None]) -> None:
         self._host.world.begin(self._host, self.carry_out(steps))
 
     def finish(self, steps: Steps[T]) -> T:
-        """Run steps that ask for nothing, because this call must not wait."""
+        """Run steps that yield no effect, because this call must not wait."""
         try:
-            wish = next(steps)
+            effect = next(steps)
         except StopIteration as end:
             result: T = end.value
             return result
-        raise AssertionError(f"{wish} takes its time")
+        raise AssertionError(f"{effect} would have to wait")
 
     def close(self) -> None:
         """Do nothing: the node's processes end with it."""
 
     def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
-        return translated(steps, self._grant)
+        return translated(steps, self._translate)
 
-    def _grant(self, wish: Wish) -> VirtualProcess[Any]:
-        proposer, around = self.proposer, self._around
-        match wish:
+    def _translate(self, effect: Wish) -> VirtualProcess[Any]:
+        proposer, ring = self.proposer, self._ring
+        match effect:
             case ChangeRecord(record, change, within_s):
                 return (yield from self.settle(proposer.compare_and_set(record, change), within_s))
             case ReadRecord(record, within_s):
@@ -116,39 +116,43 @@ class VirtualDriver:
                 return (yield from self.settle(proposer.reconfigure(record, members), within_s))
             case ForgetRecord(record):
                 proposer.forget(record)
-            case TakeTurn(turn):
-                while not turn.acquire(blocking=False):
-                    yield Sleep(TURN_S)
+            case TakeTurn(lock):
+                while not lock.acquire(blocking=False):
+                    yield Sleep(LOCK_POLL_S)
             case Ask() | AskAll() | Sleep():
-                return (yield wish)
+                return (yield effect)
             case FindOwners(place):
-                return (yield from around.owners(place))
+                return (yield from ring.owners(place))
             case FetchBlock(ref):
-                return (yield from around.fetch_block(ref))
+                return (yield from ring.fetch_block(ref))
             case StoreBlock(name, data):
-                return (yield from around.store_block(name, data))
+                return (yield from ring.store_block(name, data))
             case PutFile(ref, path):
-                yield from around.store_block(ref.name, Path(path).read_bytes())
+                yield from ring.store_block(ref.name, Path(path).read_bytes())
                 Path(path).unlink()
             case FindSilent(record):
                 replicas = proposer.known(record).members
-                ask_all = {one: GetRecord(record.name, one.identity) for one in replicas}
+                ask_all = {
+                    replica: GetRecord(record.name, replica.identity) for replica in replicas
+                }
                 replies = yield AskAll(ask_all, self._timeout_s)
                 return tuple(
-                    one.address for one in replicas if not isinstance(replies.get(one), RecordHeld)
+                    replica.address
+                    for replica in replicas
+                    if not isinstance(replies.get(replica), RecordHeld)
                 )
             case FindReplicas(nodes):
-                found = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
+                answers = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
                 return {
                     node: reply.replica
-                    for node, reply in found.items()
+                    for node, reply in answers.items()
                     if isinstance(reply, ReplicaIs)
                 }
             case SeeReplicas(replicas):
                 seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
                 return {
-                    one: reply.replica if isinstance(reply, ReplicaIs) else None
-                    for one, reply in seen.items()
+                    replica: reply.replica if isinstance(reply, ReplicaIs) else None
+                    for replica, reply in seen.items()
                 }
         return None
 
@@ -161,15 +165,15 @@ class VirtualDriver:
         return translated(procedure, partial(self._ask_replicas, until_s))
 
     def _ask_replicas(
-        self, until_s: float, wanted: AskAll | BackOff
+        self, until_s: float, effect: AskAll | BackOff
     ) -> VirtualProcess[dict[Any, Any]]:
         left_s = until_s - self._host.world.now_s()
         if left_s <= 0:
             return {}
-        if isinstance(wanted, AskAll):
-            found: dict[Any, Any]
-            found = yield wanted._replace(timeout_s=min(self._timeout_s, left_s))
-            return found
-        most_us = min(BACK_OFF_US << min(wanted.attempt, 10), BACK_OFF_US_MAX)
+        if isinstance(effect, AskAll):
+            answers: dict[Any, Any]
+            answers = yield effect._replace(timeout_s=min(self._timeout_s, left_s))
+            return answers
+        most_us = min(BACK_OFF_US << min(effect.attempt, 10), BACK_OFF_US_MAX)
         yield Sleep(min(self._draws.within(0, most_us) / 1_000_000, left_s))
         return {}

@@ -1,38 +1,8 @@
-"""Simulate nodes in virtual time, under faults, and run a job on them; one seed decides all.
+"""Assembles a simulated node from the parts of a real one.
 
 Masters, schedulers, journals, watchers, attempts and records run the code of a real node, in the
-world of ``world.py``. The worker processes, and the fetching of map outputs, are simulated. The
-driver carries out the steps of jobs (``jobs/steps.py``) and of records
-(``records/paxos.py``).
-
-A plan is a list of faults and other events from outside. So a plan that fails can be made smaller
-by leaving some out, and a command line can name the remaining ones by their numbers.
-
-The faults of a job's run are drawn from its seed. With a seed divisible by 3, only masters die:
-then only work that was lost with them can run again. Other seeds also have pauses, partitions, lost
-and doubled messages, and nodes that die and return as new ones.
-
-:class:`UserWork` runs a user's functions with the code of worker processes, in this process and in
-no virtual time. Each node loads its own copy of the functions, as its worker processes would, so
-nodes do not share what a function stores in its globals.
-
-A run of one job under one plan (:class:`JobRun`) checks these rules:
-
-J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
-    from an output before it is in the ledger, the end is written before it is reported, and no slot
-    is free while a task waits. Only the project's own simulations check this.
-J2  The result is right: it has each piece of map output once, in the order of the splits. The
-    result of a user's job equals that of the sequential run.
-J3  The job ends at most ``PATIENCE_S`` after the last fault is over.
-J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
-    their output or attempt was lost with its node or, once in the whole job, for reduce attempts
-    that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
-    that down.)
-J5  All nodes learn that the job has ended.
-J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
-    sorting job agree on the partition of each key.
-J7  If a node was asked to cancel the job, and lives, soon no more attempts begin, and the reported
-    end is either the cancellation or the result.
+world of ``world.py``. The worker processes (``pool.py``), the fetching of map outputs and the
+sending of batches are simulated.
 """
 
 from __future__ import annotations
@@ -88,6 +58,14 @@ from map_reduce.transport import Ask
 from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import AnswerHeard, Outbox
 
+RESULT_TTL_S = 3600.0
+REPLICAS = 5
+
+ITEMS_MAX = 3
+"""The most items in a batch: few, so that even a small job has several batches."""
+
+SENDERS_MAX = 3
+
 
 class SimulatedFetcher:
     """Checks that the map outputs exist; here they have no bytes."""
@@ -111,11 +89,9 @@ class SimulatedFetcher:
     def close(self) -> None: ...
 
 
-RESULT_TTL_S = 3600.0
-REPLICAS = 5
-
-
 class _Me(NamedTuple):
+    """The part of ``Peers`` that masters and attempts read."""
+
     member: Member
     allowance_s: float = 0.0
 
@@ -142,7 +118,7 @@ class JobService:
         self._cluster = cluster
         self._host = host
         self._driver = driver
-        self._told_over = False
+        self._has_ended = False
         self._store = MemoryBlockStore()
         me, clock = _Me(host.sender), host.world
         attempts = Attempts(
@@ -157,9 +133,9 @@ class JobService:
             attempts_max=8 * slots,
             give_up_s=JOB_UNKNOWN_S,
             inquire=partial(inquire, REPLICAS),
-            is_over=lambda job_id: self._told_over,
+            is_over=lambda job_id: self._has_ended,
         )
-        around = Surroundings(
+        context = Surroundings(
             me=me,
             clock=clock,
             nodes=nodes,
@@ -175,12 +151,12 @@ class JobService:
             changes=Changes(),
             scheduler=cluster.scheduler,
         )
-        self.masters = Masters(around, blocks, result_ttl_s=RESULT_TTL_S)
-        self._here = JobsHere(self.masters, attempts)
-        self._answers = self._here.answers()
+        self.masters = Masters(context, blocks, result_ttl_s=RESULT_TTL_S)
+        self._handlers = JobsHere(self.masters, attempts)
+        self._answers = self._handlers.answers()
         first_s = draws.within(0, 250) / 1000
-        for each in self._here.rounds().values():
-            host.world.begin(host, self._repeat(each, first_s))
+        for work in self._handlers.rounds().values():
+            host.world.begin(host, self._repeat(work, first_s))
 
     def handle(self, message: Any) -> Message | None:
         """Answer a request about jobs or map outputs; return None for others."""
@@ -199,13 +175,13 @@ class JobService:
         return self._store.bytes_of(name) is not None
 
     def end(self, job_id: str, blocks: bool) -> None:
-        self._told_over = True
-        self._here.end(job_id, blocks)
+        self._has_ended = True
+        self._handlers.end(job_id, blocks)
 
     @property
     def over(self) -> bool:
         """Whether this node knows that the job has ended."""
-        return self._told_over or self._epoch() == OVER
+        return self._has_ended or self._epoch() == OVER
 
     @property
     def leads(self) -> bool:
@@ -216,11 +192,11 @@ class JobService:
         spec = self._cluster.spec
         return 0 if spec is None else self.masters.epoch_of(spec.job_id)
 
-    def _repeat(self, each: Round, first_s: float) -> VirtualProcess[None]:
+    def _repeat(self, work: Round, first_s: float) -> VirtualProcess[None]:
         yield Sleep(first_s)
         while True:
-            yield from self._driver.carry_out(each.steps())
-            yield Sleep(each.pause_s())
+            yield from self._driver.carry_out(work.steps())
+            yield Sleep(work.pause_s())
 
 
 class SimulatedNode(Host):
@@ -244,16 +220,9 @@ class SimulatedNode(Host):
         return next((e.message for e in effects if not isinstance(e, Persist)), None)
 
 
-ITEMS_MAX = 3
-"""The most items in a batch: few, so that even a small job has several batches."""
-
-SENDERS_MAX = 3
-
-
 class SimulatedPost:
     """Sends the orders and reports of one life of a node in batches, as ``transport/peers.py``
-    does.
-    Its processes end with the node."""
+    does. Its processes end with the node."""
 
     def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:
         self._host = host
@@ -262,8 +231,8 @@ class SimulatedPost:
             items_max=ITEMS_MAX, bytes_max=ITEMS_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Any, heard: AnswerHeard) -> None:
-        self._outbox.put(peer, key, (item, heard), 1)
+    def put(self, peer: Address, key: Hashable, item: Any, on_answer: AnswerHeard) -> None:
+        self._outbox.put(peer, key, (item, on_answer), 1)
 
     def flush(self) -> None:
         while self._outbox.wants_sender():
@@ -287,6 +256,6 @@ class SimulatedPost:
                 answers = reply.answers
             except ClusterError as error:
                 answers = (error,) * len(batch.items)
-            for (_, heard), answer in zip(batch.items, answers, strict=True):
-                heard(answer)
+            for (_, on_answer), answer in zip(batch.items, answers, strict=True):
+                on_answer(answer)
             self._outbox.done(batch.peer)

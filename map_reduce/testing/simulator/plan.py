@@ -1,4 +1,12 @@
-"""Draws the faults of a simulated run from a seed."""
+"""Draws the faults of a simulated run from a seed.
+
+A plan is a list of faults and other events from outside. So a plan that fails can be made smaller
+by leaving some out, and a command line can name the remaining ones by their numbers.
+
+The faults of a job's run are drawn from its seed. With a seed divisible by 3, only masters die:
+then only work that was lost with them can run again. Other seeds also have pauses, partitions, lost
+and doubled messages, and nodes that die and return as new ones.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +20,13 @@ from map_reduce.testing.simulator.world import (
 )
 
 P = TypeVar("P", bound="ActPlan")
+
+RUNS_MAX = 400
+
+CENT_US = SECOND_US // 100
+
+TROUBLE_S = 9
+"""After this many seconds all faults are over."""
 
 
 @dataclass(frozen=True)
@@ -41,9 +56,6 @@ class ActPlan:
         """Return the plan with only the acts at these positions."""
         acts = tuple(self.acts[i] for i in sorted(set(numbers)))
         return replace(self, acts=acts)  # type: ignore[type-var]
-
-
-RUNS_MAX = 400
 
 
 def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
@@ -77,12 +89,6 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
     return kept
 
 
-CENT_US = SECOND_US // 100
-
-TROUBLE_S = 9
-"""After this many seconds all faults are over."""
-
-
 class JobFault(Act):
     """A fault: crash, vanish (its machine crashes too), pause, cut (off another node) or cancel.
 
@@ -100,11 +106,11 @@ class JobPlan(ActPlan):
     """The plan of a run; other random choices are drawn during the run."""
 
     seed: int
-    calm: bool
+    calm: bool  # only masters die, and nothing else happens
     nodes: int
     slots: int
     splits: int
-    submitted: bool  # whether the owner is told of the job; else a holder begins it
+    submitted: bool  # whether the job is submitted to its owner; else a holder begins it
     loss: float
     doubling: float
     acts: tuple[JobFault, ...]
@@ -132,8 +138,8 @@ def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
             if draws.chance(0.5):
                 acts.append(JobFault(at_us, "pause", (node,), draws.within(2, 60) * 10 * CENT_US))
             else:
-                lasting_us = draws.within(2, 60) * 10 * CENT_US
-                acts.append(JobFault(at_us, "cut", (node, draws.below(nodes)), lasting_us))
+                duration_us = draws.within(2, 60) * 10 * CENT_US
+                acts.append(JobFault(at_us, "cut", (node, draws.below(nodes)), duration_us))
     cancelling = Draws(seed, "job cancelling")
     if cancels and cancelling.chance(0.2):
         at_us = cancelling.within(50, 400) * CENT_US

@@ -1,4 +1,4 @@
-"""New."""
+"""Simulates the worker processes of a node."""
 
 from __future__ import annotations
 
@@ -50,9 +50,11 @@ class SimulatedPool:
 
     def stop(self, job_id: str, *further: str | int) -> None:
         self._waiting = [
-            given for given in self._waiting if not matches(given.order.attempt, job_id, *further)
+            assignment
+            for assignment in self._waiting
+            if not matches(assignment.order.attempt, job_id, *further)
         ]
-        for attempt in [one for one in self._running if matches(one, job_id, *further)]:
+        for attempt in [running for running in self._running if matches(running, job_id, *further)]:
             del self._running[attempt]
         self._fill_slots()
 
@@ -67,39 +69,39 @@ class SimulatedPool:
 
     def _fill_slots(self) -> None:
         while self._waiting and len(self._running) < self.slots:
-            given = self._waiting.pop(0)
-            order = given.order
+            assignment = self._waiting.pop(0)
+            order = assignment.order
             run = BegunAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
             if isinstance(order.work, MapWork):
                 run.bounds = order.work.bounds
             self._running[order.attempt] = run
             self._cluster.runs.append(run)
-            self._cluster.world.begin(self._node, self._run(given, run))
+            self._cluster.world.begin(self._node, self._run(assignment, run))
 
-    def _run(self, given: Assignment, run: BegunAttempt) -> VirtualProcess[None]:
-        does, rest = yield from self._share(given, run)
-        outcome = self._cluster.work.outcome(does, self._node.number)
-        made: Made = None
+    def _run(self, assignment: Assignment, run: BegunAttempt) -> VirtualProcess[None]:
+        order, rest = yield from self._share(assignment, run)
+        outcome = self._cluster.work.outcome(order, self._node.number)
+        output: Made = None
         if isinstance(outcome, MapOutput):
-            outcome, made = msgspec.structs.replace(outcome, rest=rest), b""
+            outcome, output = msgspec.structs.replace(outcome, rest=rest), b""
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
         if self._running.get(run.attempt) is run:  # otherwise it was stopped
             del self._running[run.attempt]
             run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
             run.found_useless = isinstance(outcome, Failed) and bool(outcome.lost_sources)
-            given.ended(outcome, made)
+            assignment.ended(outcome, output)
             self._fill_slots()
 
     def _share(
-        self, given: Assignment, run: BegunAttempt
+        self, assignment: Assignment, run: BegunAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
         """Return the work of the attempt, perhaps after it has given back some records."""
-        order, rest = given.order, None
+        order, rest = assignment.order, None
         work = order.work
         if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
             yield Sleep(self._draws.within(*SHARE_MS) / 1000)
             if self._running.get(run.attempt) is run:
-                given.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))  # slow keys
+                assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))  # slow keys
         if not isinstance(work, MapWork | WholeWork):
             return order, None
         if isinstance(work, WholeWork):
@@ -110,8 +112,8 @@ class SimulatedPool:
         total = self._cluster.work.records(work.split)
         end = total if mapping.last is None else min(mapping.last, total)
         run.records = range(mapping.first, end)
-        gives = self._cluster.heavy and math.isfinite(work.patience_s)
-        while gives and len(run.records) > 1 and self._draws.chance(0.7):
+        gives_back = self._cluster.heavy and math.isfinite(work.patience_s)
+        while gives_back and len(run.records) > 1 and self._draws.chance(0.7):
             yield Sleep(self._draws.within(*SHARE_MS) / 1000)
             if self._running.get(run.attempt) is not run:
                 break
@@ -119,7 +121,7 @@ class SimulatedPool:
             known = self._draws.within(at, run.records.stop)
             rest = Rest(at, known, 10 * (at - mapping.first), RECORD_S, 0.0)
             run.records = range(mapping.first, at)
-            given.gave_back(rest)
+            assignment.gave_back(rest)
         if rest is None:
             return order, None
         mapping = msgspec.structs.replace(mapping, last=rest.first)

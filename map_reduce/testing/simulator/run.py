@@ -1,4 +1,23 @@
-"""New."""
+"""Runs one job under one plan of faults, and judges the outcome.
+
+A run of one job under one plan (:class:`JobRun`) checks these rules:
+
+J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
+    from an output before it is in the ledger, the end is written before it is reported, and no slot
+    is free while a task waits. Only the project's own simulations check this.
+J2  The result is right: it has each piece of map output once, in the order of the splits. The
+    result of a user's job equals that of the sequential run.
+J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over.
+J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
+    their output or attempt was lost with its node or, once in the whole job, for reduce attempts
+    that cannot use sums. (Cancelling stops attempts, even if the master dies before it has written
+    that down.)
+J5  All nodes learn that the job has ended.
+J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
+    sorting job agree on the partition of each key.
+J7  If a node was asked to cancel the job, and lives, soon no more attempts begin, and the reported
+    end is either the cancellation or the result.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +77,7 @@ class JobVerdict(NamedTuple):
 
 
 class JobRun:
-    """A run of a plan.
+    """One run of a job under a plan.
 
     Args:
         cluster: what the nodes share. ``simulation/jobs/checks.py`` has one that checks J1.
@@ -109,7 +128,7 @@ class JobRun:
     def run(self) -> JobVerdict:
         plan, world = self.plan, self.world
         for act in plan.acts:
-            world.at(act.at_us, None, self._do, act)
+            world.at(act.at_us, None, self._apply, act)
         world.after(TROUBLE_S + 7, self.network.heal)
         if plan.submitted:
             self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
@@ -126,7 +145,7 @@ class JobRun:
             tuple(world.trace.lines or ()),
         )
 
-    def _do(self, act: JobFault) -> None:
+    def _apply(self, act: JobFault) -> None:
         world, (number, *others) = self.world, act.nodes
         node = self._master() if number < 0 else self.nodes[number]
         if node is None or not node.up or self.judged:
@@ -134,7 +153,7 @@ class JobRun:
         if act.kind in ("crash", "vanish"):
             node.up, node.vanished = False, act.kind == "vanish"
             self.gone_s[node.number] = world.now_s() + NOTICED_S
-            world.after(NOTICED_S, self._tell_masters)
+            world.after(NOTICED_S, self._notify_masters)
         elif act.kind == "cancel":
             if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
                 self.cancelled_s = world.now_s()
@@ -148,11 +167,11 @@ class JobRun:
         masters = [node for node in self.nodes if node.up and node.jobs.leads]
         return masters[-1] if masters else None
 
-    def _tell_masters(self) -> None:
+    def _notify_masters(self) -> None:
         for node in self.nodes:
-            self.world.at(0, node, self._tell, node)
+            self.world.at(0, node, self._notify_master, node)
 
-    def _tell(self, node: SimulatedNode) -> None:
+    def _notify_master(self, node: SimulatedNode) -> None:
         node.masters.nodes_changed(self.listed())
 
     def _is_over(self) -> bool:
@@ -164,7 +183,7 @@ class JobRun:
         ending = self._ending()
         if ending is None:
             return f"J3: the job has not ended after {self.world.now_s():.0f} s"
-        if (problem := self._not_cancelled()) is not None:
+        if (problem := self._check_cancellation()) is not None:
             return f"J7: {problem}"
         if self.cancelled_s is not None and ending.progress.phase == "cancelled":
             return None if self._is_over() else "J5: a node does not know that the job has ended"
@@ -174,29 +193,29 @@ class JobRun:
             return f"J2: {problem}"
         if not self._is_over():
             return "J5: a node does not know that the job has ended"
-        if (problem := self._told_otherwise()) is not None:
+        if (problem := self._check_bounds()) is not None:
             return f"J6: {problem}"
         only_masters_die = self.plan.calm and self.cancelled_s is None
-        if only_masters_die and (problem := self._run_again()) is not None:
+        if only_masters_die and (problem := self._check_repeated_work()) is not None:
             return f"J4: {problem}"
         return None
 
     def _ending(self) -> JobEnd | None:
         """Return the end of the job, as its record shows it to a new reader."""
-        found: list[JobEnd | None] = []
+        endings: list[JobEnd | None] = []
         node = next(node for node in self.nodes if node.up)
         assert self.cluster.birth is not None
         record = self.cluster.birth.record()
 
-        def looked(state: RecordState | None, error: ClusterError | None) -> None:
+        def on_read(state: RecordState | None, error: ClusterError | None) -> None:
             payload = b"" if state is None else Lease.decode(state.value).payload
-            found.append(JobState.decode(payload).ending if payload else None)
+            endings.append(JobState.decode(payload).ending if payload else None)
 
         node.paused_until_us = 0
         driver = node.driver
-        node.run(driver.settle(driver.proposer.read(record), PATIENCE_S), looked)
-        self.world.run(self.world.now_us + 30 * SECOND_US, lambda: bool(found))
-        ending = found[0] if found else None
+        node.run(driver.settle(driver.proposer.read(record), PATIENCE_S), on_read)
+        self.world.run(self.world.now_us + 30 * SECOND_US, lambda: bool(endings))
+        ending = endings[0] if endings else None
         if ending is None:
             return None
         parts = ending.parts
@@ -212,7 +231,7 @@ class JobRun:
         data = self.cluster.blocks[part.ref.name]
         return msgspec.structs.replace(part, inline=data, ref=None)
 
-    def _not_cancelled(self) -> str | None:
+    def _check_cancellation(self) -> str | None:
         cancelled_s, acts = self.cancelled_s, self.plan.acts
         asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
         if cancelled_s is None or not any(self.nodes[number].up for number in asked):
@@ -223,13 +242,13 @@ class JobRun:
         late = [run for run in self.cluster.runs if run.began_s > last_s]
         return f"cancelled at {cancelled_s:g} s, and {late[0].attempt} began" if late else None
 
-    def _told_otherwise(self) -> str | None:
+    def _check_bounds(self) -> str | None:
         bounds = {run.bounds for run in self.cluster.runs if run.bounds is not None}
         return (
             f"maps had the bounds {sorted(bounds)}" if bounds - {self.cluster.spec.bounds} else None
         )
 
-    def _run_again(self) -> str | None:
+    def _check_repeated_work(self) -> str | None:
         dead = {node.number for node in self.nodes if not node.up}
         useless = len({run.attempt.epoch for run in self.cluster.runs if run.found_useless})
         runs: dict[tuple[int, int], list[BegunAttempt]] = {}
@@ -251,5 +270,6 @@ def carry_out(
     readable: bool = False,
     cluster: type[SimulatedCluster] = SimulatedCluster,
 ) -> JobVerdict:
+    """Run the job under the plan, with the nodes' log silenced."""
     with in_silence():
         return JobRun(plan, work, readable=readable, cluster=cluster).run()

@@ -1,4 +1,4 @@
-"""New."""
+"""Computes the outcomes of attempts in a simulated run."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ class SimulatedWork(Protocol):
 
 
 def spec_of(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
+    """Return a specification of a job with these splits and without functions."""
     return JobSpec(
         job_id=birth.name,
         birth=birth.encode(),
@@ -69,7 +70,9 @@ def spec_of(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
 
 
 class UserWork:
-    """See the module's docstring.
+    """Runs a user's functions with the code of worker processes, in this process and in no virtual
+    time. Each node loads its own copy of the functions, as its worker processes would, so nodes do
+    not share what a function stores in its globals.
 
     Args:
         load: unpickles a new copy of the functions, in the form that :func:`prepared` takes.
@@ -100,8 +103,8 @@ class UserWork:
         functions = prepared(*self._load())
         sampled = Sampled(b"", 0)
         if functions.sorts and splits:
-            some = batches_of(splits[len(splits) // 2], None)
-            sampled = sample_bounds([some], functions, spec.partitions)
+            batches = batches_of(splits[len(splits) // 2], None)
+            sampled = sample_bounds([batches], functions, spec.partitions)
         if functions.sorts:
             spec = msgspec.structs.replace(spec, partitions=sampled.bounds + 1)
         return msgspec.structs.replace(spec, bounds=sampled.pickled)
@@ -114,21 +117,21 @@ class UserWork:
             self._loaded[node] = prepared(*self._load())
         functions = self._loaded[node]
         output = self._folder / f"{node}-{next(self._numbers)}"
-        made, path = run_attempt(
+        outcome, path = run_attempt(
             order, self._local(order), output, Tracker(), functions, f"node {node}"
         )
-        if isinstance(made, MapOutput):
+        if isinstance(outcome, MapOutput):
             name = names.map_output(order.attempt)
             self._outputs[name] = output
-            return msgspec.structs.replace(made, name=name)
-        if isinstance(made, ReduceOutput) and made.part.ref is not None and path is not None:
+            return msgspec.structs.replace(outcome, name=name)
+        if isinstance(outcome, ReduceOutput) and outcome.part.ref is not None and path is not None:
             name = names.result(order.attempt)
             self._large[name] = path.read_bytes()
             path.unlink()
-            ref = msgspec.structs.replace(made.part.ref, name=name)
-            part = msgspec.structs.replace(made.part, ref=ref)
-            return msgspec.structs.replace(made, part=part)
-        return made
+            ref = msgspec.structs.replace(outcome.part.ref, name=name)
+            part = msgspec.structs.replace(outcome.part, ref=ref)
+            return msgspec.structs.replace(outcome, part=part)
+        return outcome
 
     def _local(self, order: StartAttempt) -> LocalInput:
         if not isinstance(order.work, ReduceWork):

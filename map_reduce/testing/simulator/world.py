@@ -11,16 +11,16 @@ because its sequence is the same on every version of Python.
 own delay, so messages can overtake each other.
 
 **Hosts.** A host is one life of a node's process, or a client. Its work is written as *processes*:
-generators that yield a request, and are sent the answer or thrown a ClusterError::
+generators that yield an effect, and are sent the result or thrown a ClusterError::
 
     Ask        ask one node; an error if it has ended or does not answer
-    AskAll     ask several nodes at once; the replies that arrived in time, by key
+    AskAll     ask several nodes at once; the replies that arrived in time, by peer
     Sleep      let time pass
 
-``translated`` (``transport/__init__.py``) makes a process of the steps of a node's loops: other
-processes, such as those of ``node.py``, carry out what the steps ask for. A process ends with
-its host; while the host is paused, all its events wait. This module does not know what the hosts
-run: a ring, blocks, records or jobs.
+These are the effects of ``transport/effects.py``. ``translated`` makes a process of steps that
+yield other effects too: a driver, such as that of ``driver.py``, replaces them by these three. A
+process ends with its host; while the host is paused, all its events wait. This module does not know
+what the hosts run: a ring, blocks, records or jobs.
 """
 
 from __future__ import annotations
@@ -43,9 +43,21 @@ from map_reduce.transport.effects import Ask, AskAll, Sleep, refusal
 
 T = TypeVar("T")
 
+SECOND_US = 1_000_000
+
+DELAY_US = (200, 3_000)
+
+TIMEOUT_S = 0.5
+
+REQUESTED, REPLIED, TIMED_OUT, WRITTEN, ACTED = range(5)
+"""Kinds of events in a trace."""
+
+HASHED_TOGETHER = 4096
+"""So many numbers, four for each event, are hashed at a time, which is faster."""
+
 
 class Draws:
-    """The random stream for ``purpose`` and ``seed``."""
+    """A stream of random numbers that depends only on ``purpose`` and ``seed``."""
 
     def __init__(self, seed: int, purpose: str) -> None:
         digest = hashlib.sha256(f"{seed}/{purpose}".encode()).digest()
@@ -72,18 +84,16 @@ class Draws:
         return choices[self.below(len(choices))]
 
 
-SECOND_US = 1_000_000
-
-
 class Mortal(Protocol):
-    """A process: its events end with it, and wait while it is paused."""
+    """The process to which an event belongs: its events end with it, and wait while it is
+    paused."""
 
     up: bool
     paused_until_us: int
 
 
 class VirtualTime:
-    """See the module's docstring."""
+    """A clock that jumps from one queued event to the next."""
 
     def __init__(self) -> None:
         self.now_us = 0
@@ -96,16 +106,16 @@ class VirtualTime:
         return self.now_us / SECOND_US
 
     def at(
-        self, delay_us: int, whose: Mortal | None, action: Callable[..., object], *given: Any
+        self, delay_us: int, owner: Mortal | None, action: Callable[..., object], *arguments: Any
     ) -> None:
         """Call the action after the delay. If it belongs to a process, skip it if that has ended,
         and delay it while that is paused."""
-        entry = (self.now_us + delay_us, next(self._age), whose, action, given)
+        entry = (self.now_us + delay_us, next(self._age), owner, action, arguments)
         heapq.heappush(self._queue, entry)
 
-    def after(self, seconds: float, action: Callable[..., object], *given: Any) -> None:
+    def after(self, seconds: float, action: Callable[..., object], *arguments: Any) -> None:
         """Call the action after the delay, whichever processes are up."""
-        self.at(int(seconds * SECOND_US), None, action, *given)
+        self.at(int(seconds * SECOND_US), None, action, *arguments)
 
     def run_until(self, end_us: int) -> None:
         self.run(end_us)
@@ -115,16 +125,16 @@ class VirtualTime:
         """Run events until none is left before ``end_us``, or until ``done`` returns true."""
         queue = self._queue
         while queue and queue[0][0] <= end_us and not (done and done()):
-            at_us, _, whose, action, given = heapq.heappop(queue)
+            at_us, _, owner, action, arguments = heapq.heappop(queue)
             self.now_us = at_us
-            if whose is None:
-                action(*given)
-            elif not whose.up:
+            if owner is None:
+                action(*arguments)
+            elif not owner.up:
                 continue
-            elif whose.paused_until_us > at_us:
-                self.at(whose.paused_until_us - at_us, whose, action, *given)
+            elif owner.paused_until_us > at_us:
+                self.at(owner.paused_until_us - at_us, owner, action, *arguments)
             else:
-                action(*given)
+                action(*arguments)
 
 
 @contextmanager
@@ -137,9 +147,6 @@ def in_silence() -> Iterator[None]:
         yield
     finally:
         log.setLevel(level)
-
-
-DELAY_US = (200, 3_000)
 
 
 class Network:
@@ -167,13 +174,13 @@ class Network:
         self._doubling = doubling
         self._deaf: list[tuple[int, int]] = []
 
-    def part(self, one: int, other: int) -> None:
+    def part(self, first: int, other: int) -> None:
         """Cut the connection between two nodes, in both directions."""
-        self._deaf += [(one, other), (other, one)]
+        self._deaf += [(first, other), (other, first)]
 
-    def join(self, one: int, other: int) -> None:
+    def join(self, first: int, other: int) -> None:
         """Undo :meth:`part`; does nothing if the connection works again."""
-        self._deaf = [pair for pair in self._deaf if pair not in ((one, other), (other, one))]
+        self._deaf = [pair for pair in self._deaf if pair not in ((first, other), (other, first))]
 
     def heal(self) -> None:
         """From now on every message arrives, once."""
@@ -194,18 +201,12 @@ class Network:
         return (delay_us,)
 
 
-TIMEOUT_S = 0.5
-
-REQUESTED, REPLIED, TIMED_OUT, WRITTEN, ACTED = range(5)
-"""Kinds of events in a trace."""
-
-
 VirtualProcess = Generator[Ask | AskAll | Sleep, Any, T]
 Then = Callable[[Any, ClusterError | None], None]
 
 
 class Host:
-    """See the module's docstring. Clients have number -1, and nobody sends them requests.
+    """One life of a node's process, or a client. Clients have number -1, and get no requests.
 
     Args:
         sender: the member that its requests come from.
@@ -219,9 +220,9 @@ class Host:
         self.vanished = False  # its machine is gone too: connections are not even refused
         self.paused_until_us = 0
 
-    def run(self, process: VirtualProcess[T], then: Then) -> None:
-        """Start a process now; ``then`` gets its result or its error."""
-        self.world.resume(self, _telling(process, then))
+    def run(self, process: VirtualProcess[T], callback: Then) -> None:
+        """Start a process now; ``callback`` gets its result or its error."""
+        self.world.resume(self, _with_callback(process, callback))
 
     def handle(
         self, message: Message, sender: Member | None
@@ -237,13 +238,13 @@ class Host:
         self.paused_until_us = max(self.paused_until_us, self.world.now_us + duration_us)
 
 
-def _telling(process: VirtualProcess[T], then: Then) -> VirtualProcess[None]:
+def _with_callback(process: VirtualProcess[T], callback: Then) -> VirtualProcess[None]:
     try:
         result = yield from process
     except ClusterError as error:
-        then(None, error)
+        callback(None, error)
     else:
-        then(result, None)
+        callback(result, None)
 
 
 class Meter(Protocol):
@@ -271,7 +272,7 @@ class Question:
 
 
 class World(VirtualTime):
-    """See the module's docstring.
+    """Delivers the messages between hosts, and resumes their processes.
 
     Args:
         addresses: the nodes' addresses, in the order of their numbers.
@@ -292,7 +293,7 @@ class World(VirtualTime):
         self.trace = Trace(readable)
         self.meter: Meter | None = None
         self.watched = readable
-        """Whether hosts are told of every step (:meth:`Host.stepped`)."""
+        """Whether hosts are notified of every step (:meth:`Host.stepped`)."""
         self.follows: type[Message] | None = None
         self.on_their_way: dict[int, tuple[Question, Message]] = {}
         """Replies of the type ``follows``, until they arrive."""
@@ -324,157 +325,157 @@ class World(VirtualTime):
         """Run a process until its next request."""
         try:
             if isinstance(answer, ClusterError):
-                wanted = process.throw(answer)
+                effect = process.throw(answer)
                 answer = None
             else:
-                wanted = process.send(answer)
+                effect = process.send(answer)
         except StopIteration:
-            wanted = None
+            effect = None
         if self.watched:
             host.stepped(answer)
-        if wanted is None:
+        if effect is None:
             return
-        if isinstance(wanted, Ask):
-            self._ask(host, process, wanted)
-        elif isinstance(wanted, Sleep):
-            delay_us = round(wanted.seconds * SECOND_US)
+        if isinstance(effect, Ask):
+            self._ask(host, process, effect)
+        elif isinstance(effect, Sleep):
+            delay_us = round(effect.seconds * SECOND_US)
             self.at(delay_us, host, self.resume, host, process)
         else:
-            self._ask_all(host, process, wanted)
+            self._ask_all(host, process, effect)
 
     def _ask(self, host: Host, process: VirtualProcess[Any], ask: Ask) -> None:
         number = self._number[ask.address]
-        question = Question(host, process, number)
-        question.ask = ask
-        self._await(question)
-        self._send(question, number, ask.message, None)
+        request = Question(host, process, number)
+        request.ask = ask
+        self._start_timeout(request)
+        self._send(request, number, ask.message, None)
 
-    def _ask_all(self, host: Host, process: VirtualProcess[Any], wanted: AskAll) -> None:
-        question = Question(host, process, -1)
-        question.replies, question.missing = {}, set(wanted.messages)
-        question.enough = wanted.enough
-        for peer, message in wanted.messages.items():
-            self._send(question, self._number[peer.address], message, peer)
-        timeout_s = TIMEOUT_S if wanted.timeout_s is None else wanted.timeout_s
-        timeout_us = int(timeout_s * SECOND_US) if wanted.messages else 0
-        self.at(timeout_us, host, self._time_out, question)
+    def _ask_all(self, host: Host, process: VirtualProcess[Any], effect: AskAll) -> None:
+        request = Question(host, process, -1)
+        request.replies, request.missing = {}, set(effect.messages)
+        request.enough = effect.enough
+        for peer, message in effect.messages.items():
+            self._send(request, self._number[peer.address], message, peer)
+        timeout_s = TIMEOUT_S if effect.timeout_s is None else effect.timeout_s
+        timeout_us = int(timeout_s * SECOND_US) if effect.messages else 0
+        self.at(timeout_us, host, self._time_out, request)
 
-    def _send(self, question: Question, number: int, message: Message, key: Any) -> None:
+    def _send(self, request: Question, number: int, message: Message, key: Any) -> None:
         if self.meter is not None:
-            self.meter.request(question.host.sender, message)
-        for delay_us in self.network.fate(question.host.number, number):
-            self.at(delay_us, None, self._arrive, question, number, message, key)
+            self.meter.request(request.host.sender, message)
+        for delay_us in self.network.fate(request.host.number, number):
+            self.at(delay_us, None, self._arrive, request, number, message, key)
 
-    def _arrive(self, question: Question, number: int, message: Message, key: Any) -> None:
-        target, asker = self._hosts[number], question.host
+    def _arrive(self, request: Question, number: int, message: Message, key: Any) -> None:
+        target, asker = self._hosts[number], request.host
         if target is None or not target.up:
             if target is None or not target.vanished:
                 error = NotListening(f"{self.addresses[number]} refuses connections")
-                self._reply(question, number, error, key)
+                self._reply(request, number, error, key)
             return
         if target.paused_until_us > self.now_us:
             wait_us = target.paused_until_us - self.now_us
-            self.at(wait_us, None, self._arrive, question, number, message, key)
+            self.at(wait_us, None, self._arrive, request, number, message, key)
             return
         self.trace.note(self.now_us, REQUESTED, asker.number, number)
         answer = target.handle(message, asker.sender)
         if self.trace.lines is not None:
-            self._tell(asker, number, message, answer)
+            self._trace_request(asker, number, message, answer)
         if self.watched:
             target.stepped(message)
         if isinstance(answer, GeneratorType):
-            self.resume(target, self._answer_later(question, number, answer, key))
+            self.resume(target, self._answer_later(request, number, answer, key))
         elif answer is not None:
-            self._reply(question, number, answer, key)  # type: ignore[arg-type]
+            self._reply(request, number, answer, key)  # type: ignore[arg-type]
 
     def _answer_later(
-        self, question: Question, number: int, answering: VirtualProcess[Any], key: Any
+        self, request: Question, number: int, answering: VirtualProcess[Any], key: Any
     ) -> VirtualProcess[None]:
         answer = yield from answering
         if answer is not None:
             if self.trace.lines is not None:
-                told = self.in_words(answer)
-                self.tell(f"{self.name(number)} → {self.name(question.host.number)}  {told}")
-            self._reply(question, number, answer, key)
+                line = self.in_words(answer)
+                self.tell(f"{self.name(number)} → {self.name(request.host.number)}  {line}")
+            self._reply(request, number, answer, key)
 
     def _reply(
-        self, question: Question, number: int, reply: Message | ClusterError, key: Any
+        self, request: Question, number: int, reply: Message | ClusterError, key: Any
     ) -> None:
         if self.meter is not None and not isinstance(reply, ClusterError):
             self.meter.reply(reply)
-        for delay_us in self.network.fate(number, question.host.number):
+        for delay_us in self.network.fate(number, request.host.number):
             token = 0
             if self.follows is not None and isinstance(reply, self.follows):
                 token = next(self._age)
-                self.on_their_way[token] = question, reply
-            self.at(delay_us, question.host, self._returned, question, reply, key, token)
+                self.on_their_way[token] = request, reply
+            self.at(delay_us, request.host, self._receive_reply, request, reply, key, token)
 
-    def _returned(
-        self, question: Question, reply: Message | ClusterError, key: Any, token: int
+    def _receive_reply(
+        self, request: Question, reply: Message | ClusterError, key: Any, token: int
     ) -> None:
         if token:
             del self.on_their_way[token]
-        if not question.open:
+        if not request.open:
             return
-        replies = question.replies
+        replies = request.replies
         if replies is None:
-            self.trace.note(self.now_us, REPLIED, question.host.number, question.peer)
-            self._go_on(question, reply)
-        elif key in question.missing:
-            question.missing.remove(key)
+            self.trace.note(self.now_us, REPLIED, request.host.number, request.peer)
+            self._resume_asker(request, reply)
+        elif key in request.missing:
+            request.missing.remove(key)
             if not isinstance(reply, ClusterError):
                 replies[key] = reply
-            if not question.missing or question.enough(replies):
-                self.trace.note(self.now_us, REPLIED, question.host.number, len(replies))
-                self._go_on(question, replies)
+            if not request.missing or request.enough(replies):
+                self.trace.note(self.now_us, REPLIED, request.host.number, len(replies))
+                self._resume_asker(request, replies)
 
-    def _go_on(self, question: Question, answer: Any) -> None:
-        question.open = False
+    def _resume_asker(self, request: Question, answer: Any) -> None:
+        request.open = False
         if self.trace.lines is not None and isinstance(answer, ClusterError):
-            who = f"{self.name(question.host.number)} → {self.name(question.peer)}"
+            who = f"{self.name(request.host.number)} → {self.name(request.peer)}"
             self.trace.tell(self.now_us, f"{who}  no answer")
-        ask = question.ask
+        ask = request.ask
         if ask is not None and not ask.accepts(answer) and not isinstance(answer, ClusterError):
             answer = refusal(ask, answer)
-        self.resume(question.host, question.process, answer)
+        self.resume(request.host, request.process, answer)
 
-    def _await(self, question: Question) -> None:
+    def _start_timeout(self, request: Question) -> None:
         """Start the timeout of an Ask.
 
         Nearly all are answered long before, and all timeouts are equally long. So only the first
-        one is in the queue of events. The others wait behind it, and are dropped if their question
+        one is in the queue of events. The others wait behind it, and are dropped if their request
         has been answered meanwhile.
         """
         at_us, age = self.now_us + self._timeout_us, next(self._age)
         if not self._timeouts:
             heapq.heappush(self._queue, (at_us, age, None, self._first_timeout, ()))
-        self._timeouts.append((at_us, age, question))
+        self._timeouts.append((at_us, age, request))
 
     def _first_timeout(self) -> None:
         timeouts = self._timeouts
-        _, _, question = timeouts.popleft()
+        _, _, request = timeouts.popleft()
         while timeouts and not timeouts[0][2].open:
             timeouts.popleft()
         if timeouts:
             at_us, age, _ = timeouts[0]
             heapq.heappush(self._queue, (at_us, age, None, self._first_timeout, ()))
-        host = question.host
-        if not (question.open and host.up):
+        host = request.host
+        if not (request.open and host.up):
             return
         if (wait_us := host.paused_until_us - self.now_us) > 0:
-            self.at(wait_us, host, self._time_out, question)
+            self.at(wait_us, host, self._time_out, request)
         else:
-            self._time_out(question)
+            self._time_out(request)
 
-    def _time_out(self, question: Question) -> None:
-        if not question.open:
+    def _time_out(self, request: Question) -> None:
+        if not request.open:
             return
-        self.trace.note(self.now_us, TIMED_OUT, question.host.number, question.peer)
-        if question.replies is None:
-            address = self.addresses[question.peer]
-            self._go_on(question, Unreachable(f"{address} gave no answer in time"))
+        self.trace.note(self.now_us, TIMED_OUT, request.host.number, request.peer)
+        if request.replies is None:
+            address = self.addresses[request.peer]
+            self._resume_asker(request, Unreachable(f"{address} gave no answer in time"))
         else:
-            self._go_on(question, question.replies)
+            self._resume_asker(request, request.replies)
 
     def tell(self, text: str) -> None:
         """Add a line to the trace, if it is readable."""
@@ -487,14 +488,10 @@ class World(VirtualTime):
         """Describe a message on one line, for the trace."""
         return type(message).__name__
 
-    def _tell(self, asker: Host, number: int, message: Message, answer: object) -> None:
+    def _trace_request(self, asker: Host, number: int, message: Message, answer: object) -> None:
         later = isinstance(answer, GeneratorType)
-        told = f"{self.name(asker.number)} → {self.name(number)}  {self.in_words(message)}"
-        self.tell(told if later else f"{told};  {self.in_words(answer)}")
-
-
-HASHED_TOGETHER = 4096
-"""So many numbers, four for each event, are hashed at a time, which is faster."""
+        line = f"{self.name(asker.number)} → {self.name(number)}  {self.in_words(message)}"
+        self.tell(line if later else f"{line};  {self.in_words(answer)}")
 
 
 class Trace:
