@@ -7,7 +7,6 @@ does.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -116,4 +115,5 @@ def grant(records: Records, effect: RecordWish) -> Any:
         case SeeReplicas(replicas):
             return records.sights(replicas)
         case Sleep(seconds, until):
-            return time.sleep(seconds) if until is None else until.wait(seconds)
+            assert until is not None, "a node must be able to end every pause when it stops"
+            return until.wait(seconds)

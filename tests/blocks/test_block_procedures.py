@@ -178,7 +178,7 @@ def test_a_silent_member_is_not_sent_what_two_others_keep():
 
 
 @given(natures, contents)
-def test_a_reader_gets_the_bytes_from_the_first_who_has_them_or_an_error(natures, content):
+def test_a_reader_gets_the_bytes_from_the_first_holder_or_an_error(natures, content):
     ring = Ring(natures, content)
     sound = [m for m in ring.line if ring.natures[m] == "sound"]
     damaged = {m for m in ring.line if ring.natures[m] in ("damaged", "short")}
@@ -197,7 +197,7 @@ def test_a_reader_gets_the_bytes_from_the_first_who_has_them_or_an_error(natures
 
 
 @given(natures, contents.filter(bool), st.sets(st.sampled_from(MEMBERS)))
-def test_a_copy_is_fetched_from_the_first_who_has_it(natures, content, silent):
+def test_a_copy_is_fetched_from_the_first_holder(natures, content, silent):
     ring = Ring(natures, content)
     ring.checks = True
     known_silent = set(silent)

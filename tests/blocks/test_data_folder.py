@@ -1,4 +1,4 @@
-"""A node's data folder is its own."""
+"""A node's data folder: who can access it, and what happens if its disk is full."""
 
 from __future__ import annotations
 

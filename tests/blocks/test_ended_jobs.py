@@ -1,4 +1,4 @@
-"""After a restart, a node still knows which jobs it was told to delete."""
+"""After a restart, a node still knows which jobs it has deleted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from map_reduce.messages import EndedJob
 ONE, TWO = EndedJob("one", True), EndedJob('"two"\n', False)
 
 
-def test_they_are_known_after_a_restart_with_their_age(tmp_path):
+def test_ended_jobs_are_known_after_a_restart_with_their_age(tmp_path):
     now_s = [1000.0]
     first = DiskEndedJobs(tmp_path / "data", wall_s=lambda: now_s[0])
     assert first.known() == ()
@@ -50,7 +50,7 @@ def test_a_torn_or_strange_line_is_left_out(tmp_path, end):
     assert [job for job, _ in DiskEndedJobs(tmp_path).known()] == [ONE, TWO]
 
 
-def test_the_file_is_no_block(tmp_path):
+def test_the_file_of_ended_jobs_is_not_taken_for_a_block(tmp_path):
     DiskEndedJobs(tmp_path).add(ONE)
     store = DiskBlockStore(tmp_path, temporary=False)
     assert store.refs() == ()

@@ -171,7 +171,7 @@ def net():
     return Net()
 
 
-def test_a_look_brings_all_copies_in_order(net):
+def test_a_repair_pass_restores_all_copies(net):
     mine = net[ME].put("a/input/0")
     theirs = [net[THIRD].put(f"b/input/{number}", bytes(number)) for number in range(20)]
     for _ in range(2):
@@ -206,7 +206,7 @@ def test_large_blocks_travel_in_pieces(net):
     assert net[ME].store.read(ref.name, 0, len(content))[0] == content
 
 
-def test_it_waits_until_the_neighbours_have_settled(net):
+def test_repair_waits_until_the_neighbours_have_settled(net):
     net.look()
     net.asked.clear()
     net.views[ME] = (SECOND, (SECOND, THIRD))
@@ -231,7 +231,7 @@ def test_neighbours_that_never_settle_are_not_waited_for_for_ever(net):
     assert 18 <= number <= 22
 
 
-def test_a_quiet_ring_is_looked_at_now_and_then(net):
+def test_a_quiet_ring_gets_a_repair_pass_at_intervals(net):
     net.look()
     net.asked.clear()
     for _ in range(99):
@@ -267,7 +267,7 @@ def test_a_silent_node_is_asked_again_later_and_later(net):
     assert gaps[-1] >= 64
 
 
-def test_a_look_that_fails_is_not_the_last(net, monkeypatch):
+def test_a_failed_repair_pass_is_repeated(net, monkeypatch):
     def fail(*given):
         raise OSError("a defect")
 
@@ -326,7 +326,7 @@ def test_copies_are_late_once_repair_has_failed_for_long(net):
     assert net[ME].repair.lateness() == ""
 
 
-def test_a_damaged_source_is_told_and_passed_over(net):
+def test_a_damaged_source_is_notified_and_skipped(net):
     ref = net[SECOND].put("a/input/0")
     net[THIRD].put("a/input/0")
     net[SECOND].store._whole[ref.name] = b"hallo"
@@ -378,7 +378,7 @@ def test_blocks_held_at_the_start_are_verified():
     assert old.store.read(ref.name, 0, 9)[0] == b"hello"
 
 
-def test_a_report_of_damage_that_is_none_changes_nothing(net):
+def test_a_false_report_of_damage_changes_nothing(net):
     ref = net[ME].put("a/input/0")
     assert net[ME].answer(DamagedBlock(ref)) == Done()
     assert net[ME].answer(DamagedBlock(block("a/input/1"))) == Done()
@@ -485,7 +485,7 @@ def test_a_repair_stopped_during_a_pause_fetches_no_more_blocks():
     assert net.count(GetPiece) == 1
 
 
-def test_a_look_keeps_the_pace(net, monkeypatch):
+def test_a_repair_pass_keeps_the_rate_limit(net, monkeypatch):
     waited = []
     monkeypatch.setattr(RateLimit, "take", lambda self, size: waited.append(size))
     net[ME].put("a/input/0", b"12345")
@@ -495,7 +495,7 @@ def test_a_look_keeps_the_pace(net, monkeypatch):
     assert sorted(waited) == [3, 3, 5, 5]
 
 
-def test_a_step_that_is_stopped_ends_without_a_word(net, caplog):
+def test_a_stopped_step_logs_nothing(net, caplog):
     for number in range(5):
         net[ME].put(f"a/input/{number}")
     net[ME].answer(DamagedBlock(block("a/input/0")))

@@ -70,7 +70,7 @@ def test_a_leaving_node_sends_the_blocks_with_the_fewest_copies_first():
     assert first == set(rare)
 
 
-def test_the_owner_offers_nobody_what_he_has_or_what_was_deleted():
+def test_the_owner_offers_no_blocks_that_a_peer_has_or_that_were_deleted():
     world = World(members(4), 5)
     owner, second, third, _ = world.ring
     arc = Arc(world.predecessor(owner).identifier, owner.identifier)
@@ -111,7 +111,7 @@ def test_a_stray_is_offered_to_its_owner_alone():
     assert "1 blocks stay on this node" in plan.problems[0]
 
 
-def test_nobody_lacks_what_was_deleted_there():
+def test_deleted_blocks_do_not_count_as_missing():
     deletions = Deletions(lambda: 0.0)
     deletions.note(EndedJob("gone", True))
     here, gone, lacking = block("a/spec"), block("gone/spec"), block("b/spec")
@@ -150,7 +150,7 @@ def test_a_deletion_is_remembered_for_a_day():
     assert deletions.among([block("a/spec")]) == ()
 
 
-def test_only_so_many_deletions_are_remembered():
+def test_the_number_of_remembered_deletions_is_bounded():
     deletions = Deletions(lambda: 0.0, jobs_max=3)
     for number in range(5):
         deletions.note(EndedJob(f"j{number}", True))

@@ -43,7 +43,9 @@ def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
     assert store.usage() == (1, len(data))
 
 
-def test_so_is_space_for_a_file_from_another_file_system(tmp_path, monkeypatch):
+def test_space_for_a_file_from_another_file_system_is_reserved_with_the_lock_held(
+    tmp_path, monkeypatch
+):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
     far, rename = tmp_path / "far", Path.rename

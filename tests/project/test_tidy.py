@@ -53,9 +53,11 @@ PUBLIC_MODULES = {"counters", "errors", "files", "job", "maps"}
 PURE = ("messages", "ring", "blocks", "records", "jobs")
 DRIVERS = (
     *("blocks/repair.py", "blocks/service.py", "blocks/store"),
+    *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
     *("messages/base.py", "messages/local_files.py"),
     *("records/repair.py", "records/disk.py", "records/service.py"),
+    *("records/parallel.py", "records/replica.py", "records/store.py"),
     *("ring/service.py",),
 )
 """The code that decides is pure, so that the simulators can run it. Only the modules whose paths

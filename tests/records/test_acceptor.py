@@ -71,19 +71,19 @@ def test_repetitions_are_answered_again_and_not_written_again(acceptor):
     assert acceptor.handle(accept(1)) == first[1:]
 
 
-def test_a_promise_tells_what_was_accepted(acceptor):
+def test_a_promise_returns_the_accepted_state(acceptor):
     acceptor.handle(accept(1))
-    told = RecordHeld(ballot(1), STATE)
-    assert acceptor.handle(prepare(2))[-1] == Reply(told)
-    assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(told),)
+    reported = RecordHeld(ballot(1), STATE)
+    assert acceptor.handle(prepare(2))[-1] == Reply(reported)
+    assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(reported),)
 
 
-def test_looking_promises_nothing(acceptor):
+def test_a_read_promises_nothing(acceptor):
     assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(RecordHeld(NO_BALLOT, None)),)
     assert acceptor.held("r") == Held("r")
 
 
-def test_records_are_apart(acceptor):
+def test_records_are_independent(acceptor):
     acceptor.handle(prepare(9))
     other = PrepareRecord("other", ME.identity, ballot(1))
     assert isinstance(acceptor.handle(other)[-1].message, RecordHeld)
@@ -101,7 +101,7 @@ def _fields(message):
     return (getattr(message, name) for name in message.__struct_fields__)
 
 
-def test_it_goes_on_from_what_was_on_disk(acceptor):
+def test_an_acceptor_continues_from_its_state_on_disk(acceptor):
     *_, persist = [e for m in (prepare(3), accept(3)) for e in acceptor.handle(m)][:-1]
     again = Acceptor(ME, [persist.held])
     assert again.held("r") == acceptor.held("r")

@@ -183,7 +183,7 @@ def test_flipped_bits_are_noticed_or_change_nothing(data):
         assert damaged.read(SET_ASIDE) == bytes(content)
 
 
-def test_a_byte_in_the_middle_makes_another_replica_with_nothing(tmp_path, caplog):
+def test_damage_in_the_middle_gives_a_new_empty_replica(tmp_path, caplog):
     store = open_records(tmp_path)
     store.sync(store.append(held("a", 1)))
     store.close()

@@ -60,7 +60,7 @@ def test_a_master_that_resigns_frees_the_job_and_keeps_its_epoch():
     assert Lease.decode(taken_over(1, B, 1.0)(left)).master == B
 
 
-def test_a_remark_changes_neither_master_nor_epoch():
+def test_a_payload_change_keeps_master_and_epoch():
     value = taken_over(0, A, 1.0)(None)
     remarked_on = remarked(lambda payload: payload + b"stop")(value)
     assert Lease.decode(remarked_on) == Lease(1, A, 1.0, b"stop")

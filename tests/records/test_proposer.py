@@ -1,4 +1,4 @@
-"""Reading and changing records, rule by rule (the rules stand in ``records/paxos.py``)."""
+"""Reading and changing records, rule by rule (the rules are in ``records/paxos.py``)."""
 
 import pytest
 from register_cluster import Cluster, proposer, replica
@@ -22,7 +22,7 @@ def one_accept_at(number, everybody=range(1, 10)):
     return lambda message: {number} if isinstance(message, AcceptRecord) else set(everybody)
 
 
-def test_a_record_is_born_empty():
+def test_a_new_record_is_empty():
     cluster = Cluster()
     state = cluster.run(proposer().read(cluster.record), MAJORITY)
     assert state == cluster.record.at_birth
@@ -77,7 +77,7 @@ def test_without_a_majority_nothing_happens_and_it_says_so():
     assert cluster.run(proposer(2).read(cluster.record)).value is None
 
 
-def test_an_unknown_outcome_is_said_to_be_unknown():
+def test_an_unknown_outcome_is_reported_as_undecided():
     cluster = Cluster()
     write = proposer(attempts_max=2).compare_and_set(cluster.record, to(b"x"))
     with pytest.raises(Undecided, match="may or may not have been changed"):
@@ -123,7 +123,7 @@ def append(old):
     return (old or b"") + b"x"
 
 
-def test_a_change_in_doubt_is_found_and_not_made_twice():
+def test_an_undecided_change_is_found_and_not_made_twice():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
     lost = []
@@ -148,7 +148,7 @@ def test_a_change_in_doubt_is_found_and_not_made_twice():
     assert cluster.run(p.read(cluster.record)).value == b"xy"
 
 
-def test_a_change_in_doubt_that_came_to_nothing_is_made_again():
+def test_an_undecided_change_without_effect_is_made_again():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
     blocked = []
@@ -168,7 +168,7 @@ def test_a_change_in_doubt_that_came_to_nothing_is_made_again():
     assert settled.state.value == b"yx"
 
 
-def test_long_overtaken_doubts_stay_doubts():
+def test_a_change_stays_undecided_after_too_many_later_writes():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
 
@@ -235,7 +235,7 @@ def test_the_old_members_alone_decide_nothing_any_more():
         cluster.run(write, {1, 2, 3})
 
 
-def test_the_new_members_alone_serve_who_has_a_hint():
+def test_the_new_members_suffice_for_a_proposer_with_a_hint():
     cluster = Cluster(size=6)
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[3:]))
     p = proposer(2)
@@ -318,7 +318,7 @@ def test_of_two_changes_at_once_one_is_refused():
 
 
 @pytest.mark.parametrize("wrong", [(), (replica(1), replica(1))])
-def test_members_must_be_some_and_distinct(wrong):
+def test_empty_or_repeated_members_are_refused(wrong):
     cluster = Cluster()
     with pytest.raises(Refused, match="cannot be decided by"):
         cluster.run(proposer().reconfigure(cluster.record, wrong))

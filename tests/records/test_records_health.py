@@ -61,7 +61,7 @@ class Nodes:
         return perform(records_health(MEMBERS, self.members_max), self.ask)
 
 
-def test_all_is_well():
+def test_a_healthy_ring_has_no_short_or_blocked_records():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5])), 0, 1, 2)
     nodes.keep(held("gone", tuple(REPLICAS[:5]), deleted=True), 0, 1, 2)

@@ -29,7 +29,7 @@ def total(word, counts):
     return sum(counts)
 
 
-def test_the_answer_and_the_counters_are_those_of_one_loop():
+def test_result_and_counters_equal_those_of_the_sequential_run():
     simulated = simulate(LINES, words, total, seeds=range(12))
     assert simulated.result == sequential(LINES, words, total)
     assert simulated.runs == 12
@@ -53,7 +53,7 @@ def test_maps_that_run_once_more_for_the_digits_of_a_sum_are_no_fault():
 
 
 @pytest.mark.parametrize("data", [[], ["one line"], {"x": "a b", "y": "b"}, iter(["a", "b", "a"])])
-def test_any_data_that_a_job_may_have(data):
+def test_every_kind_of_item_input_can_be_simulated(data):
     copy = data if isinstance(data, dict) else list(data)
     data = copy if isinstance(data, dict | list) else iter(copy)
     simulated = simulate(data, words, total, total, seeds=range(3))
@@ -92,7 +92,7 @@ def test_results_too_large_for_a_message_come_back_whole():
     assert len(simulated.result["a"]) == 200_000
 
 
-def test_a_function_that_remembers_what_it_did_is_found_out():
+def test_a_function_with_state_is_detected():
     def numbered(number, line, seen=[0]):  # noqa: B006  that is the mistake
         seen[0] += 1
         return [(line, seen[0])]
@@ -102,15 +102,17 @@ def test_a_function_that_remembers_what_it_did_is_found_out():
 
     with pytest.raises(AssertionError) as raised:
         simulate(LINES, numbered, first, seeds=range(6, 20))
-    told = str(raised.value)
-    assert re.match(r"seed \d+: the answer is not that of the sequential run: \d+ keys wrong", told)
-    assert "where nothing happens to the nodes" in told
-    seed = int(re.search(r"again: simulate\(..., seeds=\[(\d+)\]\)", told)[1])
+    reported = str(raised.value)
+    assert re.match(
+        r"seed \d+: the answer is not that of the sequential run: \d+ keys wrong", reported
+    )
+    assert "where nothing happens to the nodes" in reported
+    seed = int(re.search(r"again: simulate\(..., seeds=\[(\d+)\]\)", reported)[1])
     with pytest.raises(AssertionError, match=f"seed {seed}: the answer"):
         simulate(LINES, numbered, first, seeds=[seed])
 
 
-def test_counters_that_differ_are_told():
+def test_counters_that_differ_are_reported():
     def uneven(number, line, seen=[]):  # noqa: B006
         counter("new").add(not seen)
         seen.append(number)
@@ -120,13 +122,13 @@ def test_counters_that_differ_are_told():
         simulate(LINES, uneven, total, seeds=range(9))
 
 
-def test_faults_without_which_it_would_not_fail_are_told():
+def test_the_smallest_failing_set_of_faults_is_reported():
     plans = [plan for plan in map(draw_plan, range(0, 60, 3)) if plan.submitted and plan.acts]
     with mutated("nobody-takes-over"), pytest.raises(AssertionError) as raised:
         simulate(LINES, words, total, seeds=[plan.seed for plan in plans])
-    told = str(raised.value)
-    assert "the job has not ended" in told
-    assert re.search(r"with only these faults.*:\n  +\d+\.\d\d s: \w+ the master", told)
+    reported = str(raised.value)
+    assert "the job has not ended" in reported
+    assert re.search(r"with only these faults.*:\n  +\d+\.\d\d s: \w+ the master", reported)
 
 
 def test_an_exception_of_a_users_function_is_raised():

@@ -1,4 +1,4 @@
-"""The public kit: its reference, how it tells what went wrong, and the examples of its page."""
+"""The public kit: its reference, how it reports failures, and the examples of its page."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_job_that_gives_another_answer_is_told_with_the_seed_and_what_differs():
+def test_a_wrong_result_is_reported_with_the_seed_and_the_differences():
     def unsteady(number, item):
         return [(item, random.SystemRandom().random()), ("steady", 1)]
 
@@ -82,7 +82,7 @@ def test_a_job_that_gives_another_answer_is_told_with_the_seed_and_what_differs(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_job_that_ends_with_an_error_is_told_with_the_seed():
+def test_a_failed_job_is_reported_with_the_seed():
     here = os.getpid()
 
     def broken(number, item):
@@ -123,7 +123,7 @@ def test_paused_nodes_end_with_the_program_that_has_paused_them(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nodes_tell_in_the_log_what_they_are_at_and_what_they_decide():
+def test_nodes_log_their_stacks_and_their_decisions():
     with ChaosCluster(2, settings={"MR_LOG_LEVEL": "DEBUG"}) as cluster:
         with cluster.server() as server:
             server.startup(["secret word"] * 40, words, total).result(60)
@@ -132,8 +132,8 @@ def test_nodes_tell_in_the_log_what_they_are_at_and_what_they_decide():
         assert cluster.running == cluster.nodes
         log = cluster.log_path.read_text()
         for node in cluster.nodes:
-            _, told, stacks = log.partition(f"what node {node.number} ({node.address}) is at:")
-            assert told
+            _, reported, stacks = log.partition(f"what node {node.number} ({node.address}) is at:")
+            assert reported
             assert "most recent call first" in stacks.partition("what node")[0]
             assert "in serve" in stacks.partition("what node")[0]
         assert re.search(r"AttemptEnded map task 0.*ReduceOutput, so: ", log)

@@ -1,4 +1,4 @@
-"""When a member looks, and which blocks it checks."""
+"""When a member runs a repair pass, and which blocks it checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ moments = st.tuples(
 
 
 @given(st.lists(moments, max_size=80))
-def test_looks_are_neither_rarer_than_the_interval_nor_sooner_than_things_settle(story):
+def test_passes_wait_for_settling_but_not_longer_than_the_interval(story):
     now_s, place, looked_s, restless_s = 0.0, 0, 0.0, 0.0
     times = LookTimes(SETTLE_S, INTERVAL_S, PLACES[0], now_s)
     for after_s, what in story:
@@ -38,7 +38,7 @@ def test_looks_are_neither_rarer_than_the_interval_nor_sooner_than_things_settle
         assert now_s - looked_s <= INTERVAL_S + UNSETTLED_MAX * SETTLE_S + 5.0
 
 
-def test_failures_make_it_look_later_and_later_until_one_look_is_well():
+def test_failed_passes_back_off_until_one_succeeds():
     times = LookTimes(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
     now_s, gaps = 0.0, []
     for _ in range(7):
@@ -53,7 +53,7 @@ def test_failures_make_it_look_later_and_later_until_one_look_is_well():
     assert times.due(PLACES[0], now_s + 1.0)
 
 
-def test_suspects_come_first_then_what_was_found_then_a_new_round():
+def test_scrubbing_takes_suspects_then_initial_blocks_then_a_new_round():
     checks = Checks(["a", "b"], 0.0, round_s=10.0)
     checks.suspect("s")
     assert [checks.next(lambda: "xy", 0.0) for _ in range(4)] == ["s", "a", "b", None]

@@ -112,10 +112,12 @@ def test_a_frozen_node_costs_the_long_wait_for_a_piece_once(blocks, replicas):
     assert replicas.asked == [(second, GetPiece)]
 
 
-def test_the_first_node_that_keeps_a_block_is_told_of_before_others_get_it(blocks, replicas):
+def test_the_first_copy_is_reported_before_other_nodes_get_the_block(blocks, replicas):
     replicas.dead = {MEMBERS[0].address}
     heard = []
-    ref = blocks.put("job/x", b"hello", lambda *told: heard.append((*told, replicas.copies())))
+    ref = blocks.put(
+        "job/x", b"hello", lambda *reported: heard.append((*reported, replicas.copies()))
+    )
     assert heard == [(ref, MEMBERS[1], [0, 1, 0, 0, 0, 0, 0])]
 
 
@@ -182,7 +184,7 @@ def test_a_damaged_copy_is_passed_over(blocks, replicas):
     assert blocks.get(ref) == b"hello"
 
 
-def test_a_block_that_nobody_has_names_who_was_asked(blocks, replicas):
+def test_the_error_for_a_missing_block_names_the_nodes_that_were_asked(blocks, replicas):
     ref = blocks.put("job/x", b"hello")
     for store in replicas.stores.values():
         store.delete_prefix("job/")
@@ -227,7 +229,7 @@ def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_pat
     assert store.verify("job/x") is None
 
 
-def test_such_a_block_is_refused_if_another_node_sends_it(tmp_path):
+def test_a_block_without_a_checked_digest_is_refused_from_another_node(tmp_path):
     store = TieredBlockStore(
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )

@@ -62,7 +62,7 @@ def test_tiny_arcs_are_cut_into_single_places_at_most(start, size, count):
 
 
 @given(st.lists(st.tuples(refs, st.booleans()), max_size=40), st.lists(refs, max_size=10))
-def test_an_inventory_that_is_kept_equals_one_that_is_made(changes, first):
+def test_an_updated_inventory_equals_a_new_one(changes, first):
     held = {ref.name: ref for ref in first}
     inventory = Inventory(first)
     for ref, present in changes:
@@ -131,14 +131,14 @@ def test_a_few_differences_among_many_blocks_are_found_with_few_questions(gone_h
 
 
 @pytest.mark.parametrize("swap", [False, True])
-def test_against_nothing_all_is_found(swap):
+def test_all_blocks_differ_from_an_empty_inventory(swap):
     pair = Pair(*([], MANY) if swap else (MANY, []))
     found = pair.difference(EVERYTHING)
     assert set(found.only_there if swap else found.only_here) == set(MANY)
     assert pair.asked <= 1 + 4 * len(MANY) / LISTED_MAX
 
 
-def test_one_name_with_two_contents_is_nobodys_to_choose():
+def test_one_name_with_two_contents_is_not_a_difference():
     mine, theirs = block("job/x", b"mine"), block("job/x", b"theirs")
     both = block("job/y")
     found = Pair([mine, both], [theirs]).difference(EVERYTHING)

@@ -43,14 +43,14 @@ SAMPLES = [
 ]
 
 
-def test_there_is_a_sample_of_each():
+def test_there_is_a_sample_of_each_record_message():
     assert {type(sample) for sample in SAMPLES} == {
         kind for kind in MESSAGES if re.search("Record|Replica", kind.__name__)
     }
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
-def test_it_arrives_as_it_was_sent(sample):
+def test_a_record_message_arrives_as_it_was_sent(sample):
     assert wire.decode_reply(wire.encode_reply(sample)) == sample
     request = Request("cluster", member(1), sample)
     assert wire.decode_request(wire.encode_request(request)) == request

@@ -91,7 +91,7 @@ def test_questions_that_make_no_sense_are_refused(arcs):
     assert isinstance(answer_summaries(Inventory(), GetArcs(arcs)), No)
 
 
-def test_a_client_may_ask_all_of_it():
+def test_a_client_may_send_all_health_requests():
     world = world_with(6, 3, 40, random.Random(3))
     asked = set()
 
@@ -104,7 +104,7 @@ def test_a_client_may_ask_all_of_it():
     assert all(issubclass(kind, ClientRequest) for kind in asked)
 
 
-def test_no_members_no_health():
+def test_a_ring_without_members_has_no_arcs():
     world = World(members(1), 3)
     assert world.perform(health([], replicas=3)).arcs == ()
     assert identifier_bytes(world.ring[0].identifier) != b""

@@ -194,7 +194,7 @@ def test_a_leaving_node_moves_its_records_to_others(ring):
     assert ring.client.read(record).value == b"kept"
 
 
-def test_the_last_node_that_leaves_has_nobody_to_give_to():
+def test_the_last_node_leaves_without_moving_its_records():
     with RecordRing(1) as ring:
         record = ring.record(members=1)
         write(ring, record, b"kept")

@@ -52,7 +52,7 @@ def blocks(copies, store):
     return RingBlocks(peers, lambda target: MEMBERS, replicas=5, store=store)
 
 
-def test_the_holder_of_a_damaged_copy_is_told(blocks, copies, tmp_path):
+def test_the_holder_of_a_damaged_copy_is_notified(blocks, copies, tmp_path):
     copies.held = {MEMBERS[0].address: b"hallo", MEMBERS[2].address: b"hello"}
     assert blocks.get(REF) == b"hello"
     assert copies.told == [MEMBERS[0].address]

@@ -28,7 +28,7 @@ def test_a_certificate_is_read_back():
         Birth(BIRTH.about, BIRTH.nonce, (replica(1, identity=9), *MEMBERS[1:])),
     ],
 )
-def test_everything_in_it_counts(other):
+def test_every_field_of_a_certificate_changes_its_name(other):
     assert other.name != BIRTH.name
     with pytest.raises(ProtocolError, match="belongs to another record"):
         Birth.decode(other.encode(), BIRTH.name)
@@ -41,7 +41,7 @@ def test_any_other_bytes_are_refused(data):
 
 
 @pytest.mark.parametrize("members", [(), (MEMBERS[0], MEMBERS[0])])
-def test_members_are_some_and_distinct(members):
+def test_a_certificate_with_empty_or_repeated_members_is_refused(members):
     birth = Birth(b"", b"", members)
     with pytest.raises(ProtocolError, match="no member, or names one twice"):
         Birth.decode(msgspec.msgpack.encode(birth), birth.name)

@@ -68,7 +68,7 @@ def test_time_while_this_node_was_stopped_does_not_count_as_silence():
     assert not fellows.gone(N[1])
 
 
-def test_others_are_forgotten():
+def test_replicas_that_share_no_record_are_forgotten():
     clock = Clock()
     fellows = Fellows(clock.now_s, gone_after_s=0)
     fellows.saw(replica(1, identity=77))
@@ -81,7 +81,7 @@ def test_others_are_forgotten():
 # ------------------------------------------------------------------ whose turn it is
 
 
-def test_a_whole_record_needs_no_care_and_none_by_others():
+def test_only_members_repair_and_only_incomplete_records():
     care_of = make_care()
     nobody, everybody = (lambda one: False), (lambda one: True)
     assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
@@ -109,7 +109,7 @@ def test_an_even_number_of_members_is_left_as_it_is():
     assert wanted == (N[1], N[3], N[4], N[5])
 
 
-def test_the_gone_are_replaced_and_nobody_else_is():
+def test_only_members_that_are_gone_are_replaced():
     care_of = make_care()
     wanted = care_of.wanted(holding(N[:3]), lambda one: one == N[0], N[2:6])
     assert wanted == (N[1], N[2], N[3])
@@ -153,7 +153,7 @@ def test_failures_are_tried_again_later_and_later():
 # ------------------------------------------------------------------ burying
 
 
-def test_a_tombstone_is_read_again_after_a_day_and_what_lives_now_and_then():
+def test_tombstones_are_read_after_a_day_and_live_records_at_intervals():
     clock = Clock()
     burials = Burials(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
@@ -194,7 +194,7 @@ def test_one_replica_that_has_buried_a_record_answers_for_all():
     assert acceptor.all_held() == ()
 
 
-def test_a_holder_reaches_the_record_by_what_it_holds():
+def test_a_holder_finds_the_record_from_its_own_state():
     cluster = Cluster(size=5, members=3)
     cluster.run(proposer(1).compare_and_set(cluster.record, lambda value: b"v"))
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[2:5]))
