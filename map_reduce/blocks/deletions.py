@@ -4,9 +4,10 @@ A master notifies every node once that a job has ended. A node that was paused o
 holds copies, and would give them to others as missing blocks. So each node remembers the deletions,
 and reports them to every node that offers it such a block.
 
-Nodes remember this for a day (``KEPT_S``), and over restarts if they have a data folder. A node
-that was away for longer can bring back the blocks of an ended job, and so can one whose neighbours
-lost their memory in a restart. That takes room but harms no job, because ids are never used again.
+Nodes remember this for a day (``KEPT_S``), and over restarts if they have a data
+folder. A node that was away for longer can bring back the blocks of an ended job, and so can one
+whose neighbours lost their memory in a restart. That takes space but harms no job, because ids are
+never used again.
 """
 
 from __future__ import annotations

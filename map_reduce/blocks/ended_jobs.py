@@ -33,7 +33,9 @@ class EndedJobs(Protocol):
         """Return once the job is stored for the next start. Raises OSError."""
 
 
-class _EndedJobLine(msgspec.Struct, frozen=True):
+class _Entry(msgspec.Struct, frozen=True):
+    """One line of the file."""
+
     at_s: float  # seconds since 1970
     job: EndedJob
 
@@ -64,20 +66,20 @@ class DiskEndedJobs:
         return tuple((line.job, max(0.0, now_s - line.at_s)) for line in self._lines)
 
     def add(self, job: EndedJob) -> None:
-        line = _encode_line(_EndedJobLine(self._wall_s(), job))
+        line = _encode_line(_Entry(self._wall_s(), job))
         with self._lock, open(self._path, "ab") as file:
             file.write(line)
             file.flush()
             os.fsync(file.fileno())
 
-    def _read(self) -> list[_EndedJobLine]:
+    def _read(self) -> list[_Entry]:
         if not self._path.exists():
             return []
         oldest_s = self._wall_s() - KEPT_S
         lines = []
         for text in self._path.read_bytes().splitlines():
             try:
-                line = json_decoder(_EndedJobLine).decode(text)
+                line = json_decoder(_Entry).decode(text)
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 continue  # torn or damaged: this deletion is forgotten
             if line.at_s >= oldest_s:
@@ -93,5 +95,5 @@ class DiskEndedJobs:
         sync_path(self._path.parent)
 
 
-def _encode_line(line: _EndedJobLine) -> bytes:
+def _encode_line(line: _Entry) -> bytes:
     return msgspec.json.encode(line) + b"\n"

@@ -98,7 +98,7 @@ def send(
 def receive(
     ref: BlockRef, source: Member, *, piece_bytes: int = PIECE_BYTES
 ) -> BlockProcedure[bool]:
-    """Get a block from the peer, and store it here; return whether ``Keep`` called it complete.
+    """Get a block from the peer, and store it here; return whether it is now complete.
 
     Raises:
         BlockMissingError: the peer does not have the block.

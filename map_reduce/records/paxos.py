@@ -127,7 +127,7 @@ more are needed only if the new members' states change what is read."""
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one record at one replica. It is stored in the journal under this name."""
+    """The state of one record at one replica. This is the entry that the journal stores."""
 
     name: str
     promised: Ballot = NO_BALLOT
@@ -159,7 +159,7 @@ ReplicaEffect = Persist | Reply
 class Acceptor:
     """Keeps the records of one replica, and answers requests.
 
-    Not thread-safe: the caller carries out one request's effects, or queues them in order, before
+    Not thread-safe: the caller executes one request's effects, or queues them in order, before
     it handles the next request.
 
     Args:

@@ -14,9 +14,8 @@ Example::
     records.delete(record)                             # a tombstone; change() then raises Refused
 
 Any process that has ``birth.encode()`` and the id can do the same (``Birth.decode``). Masters take
-over and write by the changes of ``records/lease.py``: ``records.change(record,
-take_over_lease(epoch, me, lease_s))``, ``records.change(record, fenced(epoch, payload))``. After
-:class:`Undecided`, read the record.
+over and write by the changes of ``records/lease.py``: for example,
+``records.change(record, fenced(epoch, payload))``. After :class:`Undecided`, read the record.
 
 ``docs/design/records.md`` has the guarantees. In short: always linearizable, and available if a
 majority of the record's members can be reached. A node answers others by :meth:`Records.handle`.
@@ -93,7 +92,7 @@ class Records:
         members_max: how many members :meth:`choose_members` chooses.
         timeout_s: how long one request waits for replicas that are not busy.
         dice: draws the waits between attempts that other proposers outbid.
-        everybody: returns all members of the ring, to find replicas whose addresses have changed.
+        everybody: returns all members of the ring, to find replicas that have moved.
         alone: whether this node keeps all records by itself. Then no call runs out of time, however
             late this process is.
     """

@@ -6,8 +6,7 @@ import pytest
 
 from map_reduce.blocks.deletions import KEPT_S
 from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.ended_jobs import DiskEndedJobs
-from map_reduce.blocks.store import NAME
+from map_reduce.blocks.ended_jobs import FILE_NAME, DiskEndedJobs
 from map_reduce.errors import ConfigError
 from map_reduce.messages import EndedJob
 
@@ -35,7 +34,7 @@ def test_old_ended_jobs_are_forgotten(tmp_path):
     DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).add(TWO)
     now_s[0] = KEPT_S + 1
     assert [job for job, _ in DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).known()] == [TWO]
-    assert len((tmp_path / NAME).read_bytes().splitlines()) == 1
+    assert len((tmp_path / FILE_NAME).read_bytes().splitlines()) == 1
 
 
 @pytest.mark.parametrize(
@@ -43,7 +42,7 @@ def test_old_ended_jobs_are_forgotten(tmp_path):
 )
 def test_a_torn_or_strange_line_is_left_out(tmp_path, end):
     DiskEndedJobs(tmp_path).add(ONE)
-    with open(tmp_path / NAME, "ab") as file:
+    with open(tmp_path / FILE_NAME, "ab") as file:
         file.write(end)
     again = DiskEndedJobs(tmp_path)
     again.add(TWO)

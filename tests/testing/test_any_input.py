@@ -6,8 +6,10 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import pytest
+from cloudpickle import cloudpickle
 from input_samples import SAMPLES
 
 from map_reduce import Csv, Files, ServerInterface, origin, reducers
@@ -51,7 +53,12 @@ def test_paths_patterns_and_collections(server: ServerInterface, tmp_path: Path)
         check(server, data)
 
 
-def test_jobs_and_datasets(server: ServerInterface, tmp_path: Path) -> None:
+def test_jobs_and_datasets(
+    server: ServerInterface, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A job on data in the cluster also sends the module of every class that this process has
+    # pickled by value. Those of earlier tests have global variables that cannot be pickled.
+    monkeypatch.setattr(cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_CLASS", WeakKeyDictionary())
     path = tmp_path / "a.csv"
     path.write_text("x,y\n1,2\n3,4\n")
     job = server.startup(range(3), lambda index, n: [(n, os.urandom(50_000))], reducers.collect)

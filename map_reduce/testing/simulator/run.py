@@ -1,6 +1,6 @@
 """Runs one job under one plan of faults, and judges the outcome.
 
-A run of one job under one plan (:class:`JobRun`) checks these rules:
+A :class:`JobRun` checks these rules:
 
 J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
     from an output before it is in the ledger, the end is written before it is reported, and no slot
