@@ -51,6 +51,7 @@ def run_loop(
     sort: bool = False,
     sort_values: bool | Callable[[Any], Any] = False,
 ) -> dict[Any, Any]:
+    """Map, group and reduce the records in this thread; see :func:`sequential`."""
     groups: dict[Any, list[Any]] = {}
     origin = None
     with telling(lambda: origin):

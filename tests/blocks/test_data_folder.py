@@ -164,7 +164,7 @@ def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
     blocks.put_piece(second, 0, bytes(20))
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.put_piece(third, 0, bytes(20))
-    later_s = time.time() + disk_store.GIVEN_UP_S
+    later_s = time.time() + disk_store.RESERVATION_S
     monkeypatch.setattr(time, "time", lambda: later_s)
     blocks.put_piece(third, 0, bytes(20))  # nobody sends the second one any more
 

@@ -93,7 +93,7 @@ class Node:
         self.store.delete_prefix(f"{job_id}/" if blocks else f"{job_id}/input/")
 
     def perform(self, procedure):
-        return perform(self.repair._granting(procedure), self.repair._carry_out)
+        return perform(self.repair._translated(procedure), self.repair._execute)
 
     def put(self, name, content=b"hello"):
         ref = block(name, content)
@@ -474,11 +474,11 @@ def test_a_repair_stopped_during_a_pause_fetches_no_more_blocks():
     for number in range(3):
         net[SECOND].put(f"a/input/{number}")
 
-    def carry_out(wish):
-        if isinstance(wish, Sleep):
+    def carry_out(effect):
+        if isinstance(effect, Sleep):
             repair.stop()
             return True
-        return repair._carry_out(wish)
+        return repair._execute(effect)
 
     net.clock.seconds += PACE.interval_s + 1
     perform(repair.steps(), carry_out)

@@ -106,7 +106,7 @@ def test_a_function_with_state_is_detected():
     assert re.match(
         r"seed \d+: the answer is not that of the sequential run: \d+ keys wrong", reported
     )
-    assert "where nothing happens to the nodes" in reported
+    assert "without any fault of a node" in reported
     seed = int(re.search(r"again: simulate\(..., seeds=\[(\d+)\]\)", reported)[1])
     with pytest.raises(AssertionError, match=f"seed {seed}: the answer"):
         simulate(LINES, numbered, first, seeds=[seed])
