@@ -13,7 +13,7 @@ from itertools import pairwise
 import pytest
 
 import lookups
-from map_reduce.blocks.disk_store import PART, SET_ASIDE
+from map_reduce.blocks.disk_store import PART_SUFFIX, SET_ASIDE
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
@@ -111,7 +111,7 @@ def test_nobody_is_left_to_join():
 
 def files_of(node):
     blocks = (path for path in node.data_folder.iterdir() if "%2F" in path.name)
-    return sorted(path for path in blocks if not path.name.endswith(PART))
+    return sorted(path for path in blocks if not path.name.endswith(PART_SUFFIX))
 
 
 def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them():
@@ -126,7 +126,7 @@ def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them(
         cut.write_bytes(cut.read_bytes()[:-7])
         flipped.write_bytes(b"?" + flipped.read_bytes()[1:])
         gone.unlink()
-        (half := kept.with_name(kept.name + PART)).write_bytes(b"half")
+        (half := kept.with_name(kept.name + PART_SUFFIX)).write_bytes(b"half")
         inode = kept.stat().st_ino
         cluster.restart(victim)
         cluster.await_copies()

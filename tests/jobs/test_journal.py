@@ -203,8 +203,8 @@ def test_threads_take_turns_with_a_journal(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     first, second = journal.journal.write(of_shards(1, "maps/0")), journal.journal.resign()
-    assert first.send(next(first).turn.acquire()).record.name.endswith("maps/0")
-    turn = next(second).turn
+    assert first.send(next(first).lock.acquire()).record.name.endswith("maps/0")
+    turn = next(second).lock
     assert not turn.acquire(blocking=False)
     first.close()  # it has ended, or failed
     assert turn.acquire(blocking=False)
