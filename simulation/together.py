@@ -39,22 +39,24 @@ from map_reduce.messages import (
 from map_reduce.messages.blocks import GetReplica, Replica, ReplicaIs
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, ReplicaEffect
+from map_reduce.records.paxos import Acceptor, Persist, Proposer, ReplicaEffect
+from map_reduce.records.record import Birth
 from map_reduce.records.repair import RecordCare
 from map_reduce.ring.lookup import lookup
 from map_reduce.server.handlers import answers_about_records
-from map_reduce.testing.simulator.node import JobService, SimulatedCluster, VirtualDriver
+from map_reduce.testing.simulator.cluster import SimulatedCluster
+from map_reduce.testing.simulator.driver import VirtualDriver
+from map_reduce.testing.simulator.node import JobService
 from map_reduce.testing.simulator.plan import Act, JobPlan
 from map_reduce.testing.simulator.world import (
     SECOND_US,
-    AskNodes,
     Draws,
     Host,
-    Sleep,
     VirtualProcess,
     in_silence,
 )
 from map_reduce.transport import Ask, Procedure, refusal, translated
+from map_reduce.transport.effects import AskAll, Sleep
 from simulation import command
 from simulation.blocks.mutants import UNMUTATED
 from simulation.blocks.plan import BlockKind, BlockPlan
@@ -281,7 +283,7 @@ class WholeRun(BlockRun):
 
     def _choose_members(self) -> VirtualProcess[tuple[Replica, ...]]:
         line = yield from self._look_up(identifier_of(f"job {self._plan.seed}"))
-        replies = yield AskNodes({member: Ask(member, GetReplica()) for member in line[:REPLICAS]})
+        replies = yield AskAll({member: GetReplica() for member in line[:REPLICAS]})
         found = [replies[member].replica for member in line if member in replies]
         if not found:
             raise Unreachable("nobody keeps records")

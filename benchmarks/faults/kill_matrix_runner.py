@@ -18,7 +18,8 @@ from typing import Any
 
 from faults import pausing_job
 from faults.pausing_job import PausePoints
-from map_reduce.blocks.anti_entropy import Arc, Inventory, difference
+from map_reduce.blocks.anti_entropy import difference
+from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_formatting import report_text
 from map_reduce.client.cluster.status import cluster_status

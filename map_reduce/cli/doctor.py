@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.store import DiskRoom
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.findings import STATUSES, findings_of

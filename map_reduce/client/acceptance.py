@@ -15,7 +15,8 @@ from map_reduce.errors import (
 from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
-from map_reduce.records.paxos import Birth, Record, may_become_quorum
+from map_reduce.records.paxos import Record, may_become_quorum
+from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Access, Hearing
 from map_reduce.util.lazy import Log
 

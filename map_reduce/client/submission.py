@@ -60,7 +60,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.ring.lookup import CHOICES, Placement
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.functions import pickle_functions

@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import IO
 
-from map_reduce.client.inputs.file_listing import local_path
 from map_reduce.counters import counter
 
 ERROR_LINES = 10

@@ -16,7 +16,6 @@ from __future__ import annotations
 import importlib
 import importlib.machinery
 import io
-import os
 import pickle
 import sys
 import types

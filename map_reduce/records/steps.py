@@ -1,9 +1,14 @@
-"""Defines the requests that steps on records yield to their driver."""
+"""Defines the effects by which procedures use records.
+
+A procedure yields one of these effects, and receives the result or the error. On a node,
+:func:`execute_record_effect` executes them; in the simulators, ``testing/simulator/driver.py``
+does.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from map_reduce.messages.blocks import (
     Config,
@@ -11,7 +16,8 @@ from map_reduce.messages.blocks import (
 )
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.lease import ValueChange
-from map_reduce.records.paxos import Record
+from map_reduce.records.record import Record
+from map_reduce.transport.effects import Sleep
 
 if TYPE_CHECKING:
     from map_reduce.records.service import Records
@@ -20,14 +26,15 @@ T = TypeVar("T")
 
 
 class ReadRecord(NamedTuple):
-    """Returns the record's RecordState. Raises Unreachable."""
+    """Read a record. The result is its RecordState. Raises Unreachable."""
 
     record: Record
     within_s: float
 
 
 class ChangeRecord(NamedTuple):
-    """Returns the Settled outcome. Raises Unreachable, Undecided, Refused."""
+    """Change a record's value. The result is a ChangeOutcome. Raises Unreachable, Undecided,
+    Refused."""
 
     record: Record
     change: ValueChange
@@ -35,7 +42,7 @@ class ChangeRecord(NamedTuple):
 
 
 class MoveRecord(NamedTuple):
-    """Returns the RecordState once the record has these members. Raises as ChangeRecord."""
+    """Give a record these members. The result is its new RecordState. Raises as ChangeRecord."""
 
     record: Record
     members: Config
@@ -43,47 +50,35 @@ class MoveRecord(NamedTuple):
 
 
 class ForgetRecord(NamedTuple):
-    """Drops what is known of the record's members, because this node no longer uses it."""
+    """Drop what is known of the record's members, because this node no longer uses it."""
 
     record: Record
 
 
 class FindSilent(NamedTuple):
-    """Returns the addresses of the record's members that do not answer now."""
+    """Find the addresses of the record's members that do not answer now."""
 
     record: Record
 
 
 class FindOwners(NamedTuple):
-    """Returns the owner of a place on the ring, and its successors. Raises ClusterError."""
+    """Find the owner of a place on the ring, and its successors. Raises ClusterError."""
 
     place: Identifier
 
 
 class FindReplicas(NamedTuple):
-    """Returns the replicas of the nodes that answer, by node."""
+    """Find the replicas of these nodes. The result is a dictionary by node, of those that
+    answer."""
 
     members: tuple[Member, ...]
 
 
 class SeeReplicas(NamedTuple):
-    """Returns the replica that answers at each one's address; None if a node says that it has none.
-    Replicas that do not answer are left out."""
+    """Ask at the address of each replica which replica is there now. The result is a dictionary,
+    with None if the node there has none. Replicas that do not answer are left out."""
 
     replicas: Sequence[Replica]
-
-
-class Flag(Protocol):
-    """Ends a pause early: a ``threading.Event``."""
-
-    def wait(self, timeout: float) -> bool: ...
-
-
-class Pause(NamedTuple):
-    """Returns after ``seconds``, or as soon as ``until`` is set."""
-
-    seconds: float
-    until: Flag
 
 
 RecordWish = (
@@ -95,14 +90,14 @@ RecordWish = (
     | FindOwners
     | FindReplicas
     | SeeReplicas
-    | Pause
+    | Sleep
 )
 RecordSteps = Generator[RecordWish, Any, T]
 
 
-def grant(records: Records, wish: RecordWish) -> Any:
-    """Carry out the request in this thread, and return the answer."""
-    match wish:
+def grant(records: Records, effect: RecordWish) -> Any:
+    """Execute the effect in this thread, and return its result."""
+    match effect:
         case ChangeRecord(record, change, within_s):
             return records.change(record, change, within_s=within_s)
         case ReadRecord(record, within_s):
@@ -119,5 +114,6 @@ def grant(records: Records, wish: RecordWish) -> Any:
             return records.replicas_of(nodes)
         case SeeReplicas(replicas):
             return records.sights(replicas)
-        case Pause(seconds, until):
+        case Sleep(seconds, until):
+            assert until is not None, "a node must be able to end every pause when it stops"
             return until.wait(seconds)

@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.blocks.anti_entropy import Deletions
+from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import UseDisk
 from map_reduce.errors import BlockMissingError, MapReduceError
 from map_reduce.messages import (
     BlockRef,
@@ -35,7 +35,7 @@ from map_reduce.messages.blocks import (
     ListRecords,
     PrepareRecord,
 )
-from map_reduce.server.driver import RequestTable
+from map_reduce.server.job_handlers import RequestTable
 
 if TYPE_CHECKING:  # a node imports only one of the two
     from map_reduce.blocks.repair import Repair

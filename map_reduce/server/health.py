@@ -11,12 +11,11 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.blocks.repair import Repair
-from map_reduce.blocks.store import DiskRoom
-from map_reduce.jobs.executor.work_totals import WorkSoFar
 from map_reduce.messages import HealthProblem
 from map_reduce.messages.identifiers import Address
-from map_reduce.records.service import OwnReplica
+from map_reduce.records.replica import OwnReplica
 from map_reduce.server.node_count import Headcount
 from map_reduce.transport.threads import Loop
 from map_reduce.transport.wire import WARN_DAYS

@@ -33,10 +33,8 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.blocks.disk_space import DiskRoom
 from map_reduce.blocks.service import Placing, RingBlocks
-from map_reduce.blocks.store import (
-    DiskRoom,
-)
 from map_reduce.errors import (
     ClusterError,
 )
@@ -48,9 +46,7 @@ from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs
 from map_reduce.jobs.executor.work_totals import WorkDone
-from map_reduce.jobs.history.entries import past_of_record
 from map_reduce.jobs.history.gossip import Hearsay
-from map_reduce.jobs.history.store import History
 from map_reduce.jobs.master.changes import Changes
 from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.directory import Directory
@@ -88,11 +84,14 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
+from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import FORGET_INTERVAL_S
-from map_reduce.records.service import OwnReplica, Parallel, Records
+from map_reduce.records.replica import OwnReplica
+from map_reduce.records.service import Records
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.driver import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable, ThreadDriver
+from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.handlers import answers_about_blocks, answers_about_records
+from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
 from map_reduce.server.shared_files import sees
 from map_reduce.server.status_file import SHOWING_S, Showing

@@ -9,9 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from map_reduce.blocks.store import BlockStore, DiskBlockStore, TieredBlockStore, delete_leftovers
+from map_reduce.blocks.disk_store import DiskBlockStore, delete_leftovers
+from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.jobs.history.store import History
-from map_reduce.records.service import MemoryRecordStore, RecordStore
+from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import command_here
 from map_reduce.util.environment import history_folder

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
+from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.repair import Repair, RepairPace
 from map_reduce.blocks.repair_plan import BlockKeeper
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import UseDisk, Wait
 from map_reduce.errors import Refused
 from map_reduce.messages import (
     BlockRef,
@@ -21,8 +21,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.handlers import answers_about_blocks
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Sleep, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, Draws, VirtualProcess
 from map_reduce.transport import Ask, translated
+from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.mutants import BlockMutant
@@ -150,14 +151,14 @@ class BlockProcess(MemberProcess):
         self._in_order = self.keeper.leaving and not problems  # a lone node hands over nothing
         super().leave()
 
-    def _grant(self, effect: Ask | UseDisk | Wait) -> VirtualProcess[Any]:
+    def _grant(self, effect: Ask | UseDisk | Sleep) -> VirtualProcess[Any]:
         match effect:
             case Ask():
                 return (yield from await_reply(effect))
             case UseDisk(call):
                 return (yield from self.on_disk(call))
-            case Wait(seconds):
-                return (yield Sleep(seconds))
+            case Sleep():
+                return (yield wish)
 
     def _discards(self, name: str) -> None:
         """A surplus copy is about to be deleted."""

@@ -6,23 +6,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from map_reduce.blocks.transfer import (
+from map_reduce.blocks.effects import (
     Adopt,
     Allow,
     BlockProcedure,
     Keep,
     KeptFirst,
     Load,
-    Stored,
     TakeOwn,
     TransferEffect,
-    read_own,
 )
+from map_reduce.blocks.transfer import Stored, read_own
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
-from map_reduce.testing.simulator.world import AskNodes, VirtualProcess
+from map_reduce.testing.simulator.world import VirtualProcess
 from map_reduce.transport import Ask, Procedure
+from map_reduce.transport.effects import AskAll
 from simulation.blocks.disk import Store
 from simulation.blocks.mutants import BlockMutant
 
@@ -72,10 +72,10 @@ def await_reply(ask: Ask) -> VirtualProcess[Message]:
     if not isinstance(ask.message, BULK):
         reply: Message = yield ask
         return reply
-    replies: dict[int, Message] = yield AskNodes({0: ask}, PIECE_TIMEOUT_S)
+    replies: dict[Member, Message] = yield AskAll({ask.peer: ask.message}, PIECE_TIMEOUT_S)
     if not replies:
         raise Unreachable(f"{ask.address} gave no answer in time")
-    return replies[0]
+    return replies.popitem()[1]
 
 
 class BlockUser:

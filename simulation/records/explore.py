@@ -35,17 +35,16 @@ from map_reduce.messages.blocks import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.paxos import (
     Acceptor,
-    AskAll,
-    Birth,
     Held,
     Known,
     Proposer,
-    Record,
     RecordProcedure,
     Replies,
     Reply,
-    is_quorum,
 )
+from map_reduce.records.quorums import is_quorum
+from map_reduce.records.record import Birth, Record
+from map_reduce.transport.effects import AskAll
 from simulation.records.judge import builds_on
 
 Call = Callable[[Proposer, Record], RecordProcedure[Any]]

@@ -1,18 +1,19 @@
-"""After a restart, a node still knows which jobs it was told to delete."""
+"""After a restart, a node still knows which jobs it has deleted."""
 
 from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.anti_entropy import KEPT_S
-from map_reduce.blocks.store import NAME, DiskBlockStore, DiskEndedJobs
+from map_reduce.blocks.deletions import KEPT_S
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.blocks.ended_jobs import FILE_NAME, DiskEndedJobs
 from map_reduce.errors import ConfigError
 from map_reduce.messages import EndedJob
 
 ONE, TWO = EndedJob("one", True), EndedJob('"two"\n', False)
 
 
-def test_they_are_known_after_a_restart_with_their_age(tmp_path):
+def test_ended_jobs_are_known_after_a_restart_with_their_age(tmp_path):
     now_s = [1000.0]
     first = DiskEndedJobs(tmp_path / "data", wall_s=lambda: now_s[0])
     assert first.known() == ()
@@ -33,7 +34,7 @@ def test_old_ended_jobs_are_forgotten(tmp_path):
     DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).add(TWO)
     now_s[0] = KEPT_S + 1
     assert [job for job, _ in DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).known()] == [TWO]
-    assert len((tmp_path / NAME).read_bytes().splitlines()) == 1
+    assert len((tmp_path / FILE_NAME).read_bytes().splitlines()) == 1
 
 
 @pytest.mark.parametrize(
@@ -41,14 +42,14 @@ def test_old_ended_jobs_are_forgotten(tmp_path):
 )
 def test_a_torn_or_strange_line_is_left_out(tmp_path, end):
     DiskEndedJobs(tmp_path).add(ONE)
-    with open(tmp_path / NAME, "ab") as file:
+    with open(tmp_path / FILE_NAME, "ab") as file:
         file.write(end)
     again = DiskEndedJobs(tmp_path)
     again.add(TWO)
     assert [job for job, _ in DiskEndedJobs(tmp_path).known()] == [ONE, TWO]
 
 
-def test_the_file_is_no_block(tmp_path):
+def test_the_file_of_ended_jobs_is_not_taken_for_a_block(tmp_path):
     DiskEndedJobs(tmp_path).add(ONE)
     store = DiskBlockStore(tmp_path, temporary=False)
     assert store.refs() == ()

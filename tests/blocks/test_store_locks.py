@@ -9,12 +9,10 @@ from pathlib import Path
 import pytest
 from guards import guard_calls
 
-from map_reduce.blocks.store import (
-    DiskBlockStore,
-    DiskEndedJobs,
-    MemoryBlockStore,
-    TieredBlockStore,
-)
+from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.blocks.ended_jobs import DiskEndedJobs
+from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import PIECE_BYTES, digest_of
 
@@ -45,7 +43,9 @@ def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
     assert store.usage() == (1, len(data))
 
 
-def test_so_is_space_for_a_file_from_another_file_system(tmp_path, monkeypatch):
+def test_space_for_a_file_from_another_file_system_is_reserved_with_the_lock_held(
+    tmp_path, monkeypatch
+):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
     far, rename = tmp_path / "far", Path.rename

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 
-from map_reduce.blocks.store import SET_ASIDE
+from map_reduce.blocks.disk_store import SET_ASIDE
 from map_reduce.messages import (
     Answers,
     AttemptId,
@@ -28,7 +28,7 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.records.paxos import Birth
+from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.session.cluster import connect
@@ -321,7 +321,7 @@ def test_a_full_node_serves_what_it_has_and_takes_part_again_by_itself(ring_with
     assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
     room._measure = measure
     for node in ring.nodes:  # rather than in a minute, when they look in any case
-        node.repair._keeper._times.soon(node._clock.now_s())
+        node.repair._keeper._schedule.soon(node._clock.now_s())
     ring.await_health([*before, late])
 
 

@@ -13,12 +13,13 @@ from itertools import pairwise
 import pytest
 
 from cluster import lookups
-from map_reduce.blocks.store import PART, SET_ASIDE
+from map_reduce.blocks.disk_store import PART_SUFFIX, SET_ASIDE
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos import check_lookups, ring_under_chaos, start_while_the_seed_dies
+from map_reduce.testing.chaos import check_lookups, ring_under_chaos
+from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
 
 QUICK = {"MR_DEAD_AFTER": "1", "MR_STABILIZE_INTERVAL": "0.1", "MR_REQUEST_TIMEOUT": "0.3"}
 """A pause of more than a second is a death, and the ring closes over it at once."""
@@ -110,7 +111,7 @@ def test_nobody_is_left_to_join():
 
 def files_of(node):
     blocks = (path for path in node.data_folder.iterdir() if "%2F" in path.name)
-    return sorted(path for path in blocks if not path.name.endswith(PART))
+    return sorted(path for path in blocks if not path.name.endswith(PART_SUFFIX))
 
 
 def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them():
@@ -125,7 +126,7 @@ def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them(
         cut.write_bytes(cut.read_bytes()[:-7])
         flipped.write_bytes(b"?" + flipped.read_bytes()[1:])
         gone.unlink()
-        (half := kept.with_name(kept.name + PART)).write_bytes(b"half")
+        (half := kept.with_name(kept.name + PART_SUFFIX)).write_bytes(b"half")
         inode = kept.stat().st_ino
         cluster.restart(victim)
         cluster.await_copies()

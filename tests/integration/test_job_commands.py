@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.cli import doctor, health
+from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
 from map_reduce.client.cluster.poller import JobSource
 from map_reduce.client.handle import JobHandle

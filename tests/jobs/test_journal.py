@@ -18,8 +18,8 @@ from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, labels
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Birth
-from map_reduce.records.repair import TURN_S
+from map_reduce.records.record import Birth
+from map_reduce.records.repair_plan import TURN_S
 from map_reduce.server.driver import ThreadDriver
 
 PARTITIONS = 130
@@ -203,8 +203,8 @@ def test_one_thread_at_a_time_uses_a_journal(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     first, second = journal.journal.write(of_shards(1, "maps/0")), journal.journal.resign()
-    assert first.send(next(first).turn.acquire()).record.name.endswith("maps/0")
-    turn = next(second).turn
+    assert first.send(next(first).lock.acquire()).record.name.endswith("maps/0")
+    turn = next(second).lock
     assert not turn.acquire(blocking=False)
     first.close()  # it has ended, or failed
     assert turn.acquire(blocking=False)

@@ -11,9 +11,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import line_records, records_of, shrink
 
-from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.inputs import line_boundaries
 from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.file_splits import file_plan
 from map_reduce.errors import InputEncodingError
 from map_reduce.files import Files
 from map_reduce.messages import TextFormat

@@ -13,19 +13,16 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.blocks import Ballot, RecordState, Replica
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records import disk as disk_records
-from map_reduce.records.disk import (
+from map_reduce.records.disk import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
+from map_reduce.records.journal_format import (
     ENTRIES_AT,
-    JOURNAL,
     MAGIC,
-    SET_ASIDE,
     DamagedJournal,
-    DiskRecordStore,
     JournalHeader,
     decode,
     encode_entry,
     encode_mark,
     encode_start,
-    open_records,
 )
 from map_reduce.records.paxos import Held
 
@@ -186,7 +183,7 @@ def test_flipped_bits_are_noticed_or_change_nothing(data):
         assert damaged.read(SET_ASIDE) == bytes(content)
 
 
-def test_a_byte_in_the_middle_makes_another_replica_with_nothing(tmp_path, caplog):
+def test_damage_in_the_middle_gives_a_new_empty_replica(tmp_path, caplog):
     store = open_records(tmp_path)
     store.sync(store.append(held("a", 1)))
     store.close()

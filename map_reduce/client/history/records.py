@@ -31,8 +31,6 @@ from map_reduce.errors import (
     MapReduceError,
     NoNodeError,
 )
-from map_reduce.jobs.history.entries import past_job_of, redacted
-from map_reduce.jobs.history.store import History
 from map_reduce.messages import (
     ENDED,
     Failure,

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.executor.state import Services
 from map_reduce.jobs.master.context import Self
-from map_reduce.jobs.steps import AskNode, Crew, Driver, Steps, in_one
+from map_reduce.jobs.steps import Crew, Driver, Steps, in_one
 from map_reduce.messages import (
     Answer,
     AttemptId,
@@ -31,6 +31,7 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.transport.effects import Ask
 from map_reduce.transport.peers import AnswerHeard
 from map_reduce.util.lazy import Log
 
@@ -188,7 +189,7 @@ class MasterReporter:
     ) -> Steps[bool]:
         message = AttemptsRunning(job_id, self._me.member, running)
         try:
-            reply = yield AskNode(master, message, (Done, JobOver, NoJob))
+            reply = yield Ask(master, message, (Done, JobOver, NoJob))
         except ClusterError as error:
             yield from self._look_up_master(job_id, str(error))
             return False

@@ -5,9 +5,10 @@ from __future__ import annotations
 from map_reduce.jobs.master.context import Surroundings
 from map_reduce.jobs.master.journal import Journal
 from map_reduce.jobs.scheduling.events import TakenOver, Written
-from map_reduce.jobs.steps import AskEach, Steps, bits_of
+from map_reduce.jobs.steps import Steps, bits_of
 from map_reduce.messages import AdoptJob, JobAdopted, Message, OutputKey
 from map_reduce.messages.identifiers import Member
+from map_reduce.transport.effects import AskAll
 
 ADOPTION_S = 0.5
 """How long a new master waits for the nodes' answers. Later answers are ignored."""
@@ -40,6 +41,6 @@ def collect_holdings(context: Surroundings, journal: Journal, written: Written) 
         )
         for node in nodes
     }
-    replies: dict[Member, Message] = yield AskEach(messages, ADOPTION_S)
+    replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S)
     holdings = {node: reply for node, reply in replies.items() if isinstance(reply, JobAdopted)}
     return TakenOver(nodes, written, holdings)

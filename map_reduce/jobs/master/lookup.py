@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.steps import AskNode, Steps
+from map_reduce.jobs.steps import Steps
 from map_reduce.messages import ENDED, Busy, GetJob, JobOver, JobStatus, NoJob
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.records.steps import FindOwners
 from map_reduce.ring.lookup import replica_group
+from map_reduce.transport.effects import Ask
 
 NO_PARTS = 1 << 40
 """Given as the first part to fetch, it asks for no part of the result."""
@@ -23,7 +24,7 @@ def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
         return None
     for member in group:
         try:
-            reply = yield AskNode(member.address, question, kinds)
+            reply = yield Ask(member.address, question, kinds)
         except ClusterError:
             continue
         if isinstance(reply, JobStatus):

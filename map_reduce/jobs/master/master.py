@@ -83,8 +83,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Birth
-from map_reduce.records.steps import Pause
+from map_reduce.records.record import Birth
+from map_reduce.transport.effects import Sleep
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)
@@ -481,7 +481,7 @@ class JobMaster:
                 with self._lock:
                     self._is_waiting, self._waiting_for = False, ()
                 return result
-            yield Pause(RETRY_S, self._closing)
+            yield Sleep(RETRY_S, self._closing)
         return None
 
     def _wait_for_record(self, error: ClusterError) -> Steps[None]:

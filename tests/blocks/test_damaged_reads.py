@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import DiskBlockStore
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import BlockRef, DamagedBlock, Done, GetPiece, NoBlock, Piece
 from map_reduce.messages.identifiers import Address, Member, digest_of
@@ -52,7 +52,7 @@ def blocks(copies, store):
     return RingBlocks(peers, lambda target: MEMBERS, replicas=5, store=store)
 
 
-def test_the_holder_of_a_damaged_copy_is_told(blocks, copies, tmp_path):
+def test_the_holder_of_a_damaged_copy_is_notified(blocks, copies, tmp_path):
     copies.held = {MEMBERS[0].address: b"hallo", MEMBERS[2].address: b"hello"}
     assert blocks.get(REF) == b"hello"
     assert copies.told == [MEMBERS[0].address]

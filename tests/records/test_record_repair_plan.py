@@ -3,9 +3,11 @@
 from register_cluster import Cluster, proposer, replica
 
 from map_reduce.messages.blocks import NO_BALLOT, Ballot, RecordState
-from map_reduce.records import repair
-from map_reduce.records.paxos import Held, Record
-from map_reduce.records.repair import Burials, Care, Fellows, forgettable
+from map_reduce.records import repair_plan, tombstones
+from map_reduce.records.paxos import Held
+from map_reduce.records.record import Record
+from map_reduce.records.repair_plan import Care, Fellows
+from map_reduce.records.tombstones import Burials, forgettable
 
 N = [replica(number) for number in range(8)]
 
@@ -35,7 +37,7 @@ def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
     fellows = Fellows(clock.now_s, gone_after_s=30, pause_s_max=10)
     assert not fellows.gone(N[1])  # never looked for
     for _ in range(4):
-        fellows.look()
+        fellows.begin_round()
         fellows.missed(N[1].address)
         assert not fellows.gone(N[1])
         clock.s += 9
@@ -58,15 +60,15 @@ def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
 def test_time_while_this_node_was_stopped_does_not_count_as_silence():
     clock = Clock()
     fellows = Fellows(clock.now_s, gone_after_s=30, pause_s_max=10)
-    fellows.look()
+    fellows.begin_round()
     fellows.missed(N[1].address)
     clock.s += 1000
-    fellows.look()
+    fellows.begin_round()
     fellows.missed(N[1].address)
     assert not fellows.gone(N[1])
 
 
-def test_others_are_forgotten():
+def test_replicas_that_share_no_record_are_forgotten():
     clock = Clock()
     fellows = Fellows(clock.now_s, gone_after_s=0)
     fellows.saw(replica(1, identity=77))
@@ -79,7 +81,7 @@ def test_others_are_forgotten():
 # ------------------------------------------------------------------ whose turn it is
 
 
-def test_a_whole_record_needs_no_care_and_none_by_others():
+def test_only_members_repair_and_only_incomplete_records():
     care_of = make_care()
     nobody, everybody = (lambda one: False), (lambda one: True)
     assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
@@ -107,7 +109,7 @@ def test_an_even_number_of_members_is_left_as_it_is():
     assert wanted == (N[1], N[3], N[4], N[5])
 
 
-def test_the_gone_are_replaced_and_nobody_else_is():
+def test_only_members_that_are_gone_are_replaced():
     care_of = make_care()
     wanted = care_of.wanted(holding(N[:3]), lambda one: one == N[0], N[2:6])
     assert wanted == (N[1], N[2], N[3])
@@ -145,23 +147,23 @@ def test_failures_are_tried_again_later_and_later():
         waits.append(clock.s - since_s)
         care_of.failed("r")
     assert waits[1:] == sorted(waits[1:])
-    assert waits[-1] == repair.RETRY_S_MAX
+    assert waits[-1] == repair_plan.RETRY_S_MAX
 
 
 # ------------------------------------------------------------------ burying
 
 
-def test_a_tombstone_is_read_again_after_a_day_and_what_lives_now_and_then():
+def test_tombstones_are_read_after_a_day_and_live_records_at_intervals():
     clock = Clock()
     burials = Burials(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
     assert not burials.due(dead)
     assert not burials.due(alive)
-    clock.s += repair.LOOK_S / 2
+    clock.s += tombstones.LOOK_S / 2
     assert burials.due(alive)
     assert not burials.due(alive)
     assert not burials.due(dead)
-    clock.s += repair.TOMBSTONE_KEPT_S
+    clock.s += tombstones.TOMBSTONE_KEPT_S
     assert burials.due(dead)
     burials.keep([])
     assert not burials.due(dead)
@@ -169,9 +171,9 @@ def test_a_tombstone_is_read_again_after_a_day_and_what_lives_now_and_then():
 
 
 def test_names_are_forgotten_by_age_and_number():
-    now_s = 10 * repair.NAMES_KEPT_S
+    now_s = 10 * tombstones.NAMES_KEPT_S
     buried = [Held(f"r{age}", buried_s=now_s - age) for age in range(5)]
-    old = Held("old", buried_s=now_s - repair.NAMES_KEPT_S - 1)
+    old = Held("old", buried_s=now_s - tombstones.NAMES_KEPT_S - 1)
     assert forgettable([holding(N[:3]), *buried[:2], old], now_s, 3) == ["old"]
     assert set(forgettable([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
 
@@ -192,7 +194,7 @@ def test_one_replica_that_has_buried_a_record_answers_for_all():
     assert acceptor.all_held() == ()
 
 
-def test_a_holder_reaches_the_record_by_what_it_holds():
+def test_a_holder_finds_the_record_from_its_own_state():
     cluster = Cluster(size=5, members=3)
     cluster.run(proposer(1).compare_and_set(cluster.record, lambda value: b"v"))
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[2:5]))

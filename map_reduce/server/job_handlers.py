@@ -1,0 +1,102 @@
+"""Connects a node's masters and executor to its requests and its periodic work.
+
+Real nodes and simulated ones use the same tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.steps import (
+    Steps,
+    in_one,
+)
+from map_reduce.messages import (
+    AdoptJob,
+    Answer,
+    AttemptReport,
+    AttemptsRunning,
+    CancelJob,
+    CheckFunctions,
+    GetCheck,
+    GetJob,
+    GetTasks,
+    Message,
+    OrderAttempts,
+    ReleaseJob,
+    ReportAttempts,
+    SubmitJob,
+    WatchJobs,
+)
+from map_reduce.transport.peers import answer_each
+
+RequestTable = dict[type[Message], Callable[[Any], Any]]
+"""The handler for each kind of request. It returns the answer; in the simulators, a handler that
+uses the disk returns steps that do so in virtual time."""
+
+SIGNS_OF_LIFE_INTERVAL_S = 0.25
+
+
+class Round(NamedTuple):
+    """Work that a node repeats for as long as it runs.
+
+    Args:
+        pause_s: returns the time until the next round.
+    """
+
+    steps: Callable[[], Steps[None]]
+    pause_s: Callable[[], float]
+
+
+class JobsHere(NamedTuple):
+    """The part of a node that deals with jobs: the masters of its own jobs, and its attempts at the
+    tasks of any job."""
+
+    masters: Masters
+    attempts: Attempts
+
+    def answers(self) -> RequestTable:
+        """Return the handler of each request about jobs."""
+        masters, attempts = self.masters, self.attempts
+
+        def receive(report: AttemptReport | AttemptsRunning) -> Answer:
+            return masters.of(job_of(report)).hear(report)
+
+        return {
+            SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
+            GetJob: lambda m: masters.of(m.job_id).status(m),
+            GetTasks: lambda m: masters.of(m.job_id).tasks(m),
+            CancelJob: lambda m: masters.cancel(m.job_id),
+            ReleaseJob: masters.release,
+            ReportAttempts: lambda m: answer_each(m.reports, receive),
+            AttemptsRunning: receive,
+            OrderAttempts: attempts.ordered,
+            WatchJobs: masters.watched,
+            AdoptJob: attempts.adopt,
+            CheckFunctions: attempts.check,
+            GetCheck: lambda m: attempts.verdict(m.check_id),
+        }
+
+    def rounds(self) -> Mapping[str, Round]:
+        """Return the periodic work for jobs, by name."""
+        masters, watcher = self.masters, self.masters.watcher
+        return {
+            "signs": Round(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
+            "watch": Round(partial(in_one, watcher.step), lambda: watcher.pause_s),
+            "ticks": Round(partial(in_one, masters.tick), lambda: masters.tick_s),
+        }
+
+    def _housekeeping(self) -> Steps[None]:
+        yield from self.attempts.signs_of_life()
+        self.masters.forget_expired()
+        self.masters.tell_of_ends()
+
+    def end(self, job_id: str, blocks: bool) -> None:
+        """Forget an ended job; with ``blocks``, its data is no longer needed either."""
+        self.attempts.end_job(job_id, blocks=blocks)
+        self.masters.over(job_id, blocks=blocks)
