@@ -25,7 +25,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.credentials import Certificates, Credentials, Token
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 PIECE_BYTES = 1 << 20
 CONTENT = bytes(range(256)) * (PIECE_BYTES // 256)

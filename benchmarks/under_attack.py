@@ -33,7 +33,7 @@ from map_reduce.server.discovery import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.authority import issue_to, make_authority
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 TESTS = Path(__file__).parents[1] / "tests" / "support"
 ITEMS = 120

@@ -33,9 +33,9 @@ from pathlib import Path
 from typing import Any
 
 import measure
-from map_reduce.transport.authority import Pair, issue, new_authority, now
+from map_reduce.transport.certificates import Pair, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 ROOT = Path(__file__).resolve().parent.parent
 NODES = 5

@@ -46,7 +46,7 @@ from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from map_reduce.errors import CounterError, MapReduceError, UserCodeError, shown
-from map_reduce.messages.work import COUNT_MAX, COUNTERS_MAX
+from map_reduce.messages.tally import COUNT_MAX, COUNTERS_MAX
 
 NAME_CHARACTERS_MAX = 100
 

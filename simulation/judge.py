@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.messages import Neighbours, Notify
 from map_reduce.messages.identifiers import Member
+from map_reduce.ring.fingers import Fingers
 from map_reduce.ring.invariants import (
     RingStates,
     broken,
@@ -26,7 +27,7 @@ from map_reduce.ring.invariants import (
     ring_of,
     rings,
 )
-from map_reduce.ring.member import Fingers, RingMember
+from map_reduce.ring.member import RingMember
 from simulation.settled import Circle, fill, has_fingers
 
 if TYPE_CHECKING:

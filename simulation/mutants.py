@@ -12,8 +12,8 @@ from typing import Any
 
 from map_reduce.messages import Done, Message, Sighting
 from map_reduce.messages.identifiers import Member, between
+from map_reduce.ring.detector import Detector
 from map_reduce.ring.member import RingMember
-from map_reduce.ring.view import Detector
 from map_reduce.transport import Procedure
 
 

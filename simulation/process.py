@@ -10,7 +10,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import Account, Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.ring.view import Detector
+from map_reduce.ring.detector import Detector
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess
 
 if TYPE_CHECKING:

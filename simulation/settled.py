@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from map_reduce.errors import NotListening
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.ring.member import Fingers, RingMember, Standing
+from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.member import RingMember, Standing
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 

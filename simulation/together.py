@@ -36,8 +36,8 @@ from map_reduce.messages import (
     SubmitJob,
     names,
 )
-from map_reduce.messages.blocks import GetReplica, Replica, ReplicaIs
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
+from map_reduce.messages.records import GetReplica, Replica, ReplicaIs
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Acceptor, Birth, Persist, Proposer, ReplicaEffect
 from map_reduce.records.repair import RecordCare

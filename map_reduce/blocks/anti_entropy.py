@@ -37,7 +37,7 @@ from map_reduce.messages.identifiers import (
     identifier_of,
     in_arc,
 )
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Ask, Procedure
 
 # ------------------------------------------------------------------ an arc's copies

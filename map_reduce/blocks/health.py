@@ -23,7 +23,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import (
     Member,
 )
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Ask, Procedure
 
 # ------------------------------------------------------------------ from outside the ring

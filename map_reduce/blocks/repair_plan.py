@@ -59,7 +59,8 @@ from map_reduce.messages import (
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of, in_arc
-from map_reduce.ring.lookup import lookup, replica_group
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Ask, Procedure, translated
 
 # ----------------------------------------------------------------------

@@ -33,11 +33,11 @@ from map_reduce.blocks.transfer import (
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unreachable
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
-from map_reduce.ring.lookup import Placement
+from map_reduce.ring.placement import Placement
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.fs import copy_file
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import copy_file
 
 log = Log(__name__)
 

@@ -28,8 +28,9 @@ from map_reduce.messages.identifiers import (
     new_digest,
 )
 from map_reduce.messages.names import NamesByJob
-from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
+from map_reduce.util.fs import cannot_keep, sync_path
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import copy_file, remove
 
 log = Log(__name__)
 

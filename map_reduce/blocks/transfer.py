@@ -65,7 +65,7 @@ from map_reduce.messages.identifiers import (
     Member,
     new_digest,
 )
-from map_reduce.ring.lookup import majority, replica_group
+from map_reduce.ring.placement import majority, replica_group
 from map_reduce.transport import Ask, refusal
 
 T = TypeVar("T")

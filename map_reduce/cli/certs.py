@@ -111,7 +111,7 @@ def _make_authority(options: argparse.Namespace) -> int:
 
 def _issue_certs(options: argparse.Namespace) -> int:
     from map_reduce.transport.authority import issue_to
-    from map_reduce.transport.wire import Role
+    from map_reduce.transport.roles import Role
 
     if bool(options.name) == bool(options.client):
         raise ConfigError("name either a NODE, or a client with --client NAME")

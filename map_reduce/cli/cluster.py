@@ -25,7 +25,7 @@ from map_reduce.server.discovery import (
     write_cluster_file,
 )
 from map_reduce.session.cluster import Access, connect
-from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.user_folders import cluster_file_path
 
 
 def add_clusters(commands: Any) -> None:

@@ -24,9 +24,9 @@ from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeCon
 from map_reduce.server.discovery import credentials, find_cluster
 from map_reduce.server.health import ADVICE
 from map_reduce.transport.credentials import Certificates, Credentials
-from map_reduce.transport.wire import WARN_DAYS, Role
+from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
-from map_reduce.util.fs import folder_inside, make_private
+from map_reduce.util.data_folder import folder_inside, make_private
 from map_reduce.util.machine import memory_bytes
 
 # ------------------------------------------------------------------ the doctor

@@ -25,7 +25,7 @@ from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED
 from map_reduce.session import embedded
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -469,7 +469,7 @@ def _embed(slots: int | None) -> tuple[Access, int]:
     """Start a node in this process; also return its number of workers."""
     begun = embedded.begin()
     try:
-        from map_reduce.util.machine import not_collecting
+        from map_reduce.util.gc_pause import not_collecting
 
         with not_collecting():  # most of it is imports, while workers start
             from dataclasses import replace
@@ -527,7 +527,7 @@ def _is_a_task() -> bool:
 
 def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
     # Imported here because an embedded node needs no network.
-    from map_reduce.util.machine import not_collecting
+    from map_reduce.util.gc_pause import not_collecting
 
     with not_collecting():  # most of it is imports
         from map_reduce.server.configs import NodeConfig

@@ -69,11 +69,11 @@ from map_reduce.messages import (
     block_of,
     names,
 )
-from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.paxos import Birth, Record, may_become_quorum
-from map_reduce.ring.lookup import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, Placement
 from map_reduce.session.cluster import Access, Hearing
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.modules import digest_of_imports, slow_imports

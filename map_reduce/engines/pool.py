@@ -53,7 +53,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import Elsewhere, Workplace
 from map_reduce.session.cluster import Access
 from map_reduce.session.embedded import embed_with
-from map_reduce.util.fs import Scratch
+from map_reduce.util.scratch import Scratch
 from map_reduce.workers.protocol import Assignment, matches
 
 GATHER_S = 0.003

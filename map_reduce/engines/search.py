@@ -22,7 +22,7 @@ from map_reduce.engines import Engine, EngineCall, Returned, host
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Failed, MapWork, WholeWork
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.work import furthest
+from map_reduce.messages.tally import furthest
 
 WAVES_MAX = 30
 SURVEY_WAVES_MAX = 5

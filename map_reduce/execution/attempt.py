@@ -98,6 +98,8 @@ from map_reduce.execution.shuffle.sources import Sources, UselessSources
 from map_reduce.execution.shuffle.spill import HeldPairs, Runs, Spiller, decoded_whole
 from map_reduce.execution.work_stealing import Extent
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import size_bytes_of
+from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import (
     Checked,
     CheckWork,
@@ -111,10 +113,8 @@ from map_reduce.messages.work import (
     ReduceWork,
     SampleWork,
     StartAttempt,
-    Tally,
     WholeWork,
     Work,
-    size_bytes_of,
 )
 from map_reduce.pickling import dumps
 

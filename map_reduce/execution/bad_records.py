@@ -47,14 +47,8 @@ from map_reduce.execution.shuffle.serialization import (
     told_of_unpicklable,
 )
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.messages.work import (
-    BAD_RECORDS_KEPT_MAX,
-    BadRecord,
-    Skipping,
-    Split,
-    Suspect,
-    Tally,
-)
+from map_reduce.messages.splits import Split
+from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, BadRecord, Skipping, Suspect, Tally
 from map_reduce.readers.lines import Undecodable
 
 NAMED_MAX = 5

@@ -13,7 +13,7 @@ from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.execution.failures import shown
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.messages.work import (
+from map_reduce.messages.splits import (
     BlockItems,
     BlockText,
     FileText,

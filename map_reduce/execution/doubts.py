@@ -10,7 +10,8 @@ from __future__ import annotations
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.failures import Stopped, failure_of
 from map_reduce.execution.faults import Fault
-from map_reduce.messages.work import DOUBTFUL_MAX, AttemptId, Failed, Rest, Skipping
+from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
+from map_reduce.messages.work import AttemptId, Failed, Rest
 
 
 class UnconfirmedRecords(Exception):

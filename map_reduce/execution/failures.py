@@ -39,7 +39,8 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.execution.faults import Fault, classify
-from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, Suspect
+from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import HERE, PROTOCOL
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.lazy import Late

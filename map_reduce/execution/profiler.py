@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from types import FrameType
 
-from map_reduce.messages.work import STACKS_MAX
+from map_reduce.messages.tally import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
 
 LOOK_INTERVAL_S = 0.05

@@ -12,9 +12,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import Pace
-from map_reduce.messages.work import (
-    Rest,
-)
+from map_reduce.messages.work import Rest
 
 # ----------------------------------------------------------------------
 # Tracks which records of its split an attempt maps, and gives some back for other attempts.

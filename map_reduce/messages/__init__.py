@@ -7,7 +7,7 @@ User functions, user data and user exceptions are opaque ``bytes`` that a daemon
 Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
 :class:`No` or, by a node of another cluster, :class:`WrongCluster`.
 
-Worker processes import only ``work.py``. So the others are imported when a name is taken from the
+Worker processes import only ``work.py`` and what it needs. So the others are imported when a name is taken from the
 package itself.
 """
 
@@ -18,7 +18,25 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
-    MODULES = {"base", "blocks", "identifiers", "jobs", "names", "nodes", "requests", "work"}
+    MODULES = {
+        "base",
+        "blocks",
+        "identifiers",
+        "jobs",
+        "names",
+        "nodes",
+        "requests",
+        "work",
+        "history",
+        "local_files",
+        "orders",
+        "records",
+        "ring",
+        "splits",
+        "tally",
+        "timeline",
+        "timeouts",
+    }
 
     def __getattr__(name: str) -> Any:
         if name in MODULES or name.startswith("__"):

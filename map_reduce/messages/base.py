@@ -33,6 +33,8 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)]
 
 Bytes20 = bytes  # an identifier, big-endian: msgpack has no 160-bit integers
 
+T = TypeVar("T")
+
 
 class Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Base of all messages. Each is of one of the next three kinds. Texts for people show a message
@@ -80,11 +82,6 @@ class WrongCluster(Response, frozen=True):
 def identifier_bytes(identifier: int) -> Bytes20:
     return identifier.to_bytes(20, "big")
 
-
-# ------------------------------------------------------------------ decoders
-
-
-T = TypeVar("T")
 
 _making = threading.Lock()
 _msgpack: dict[Any, msgspec.msgpack.Decoder[Any]] = {}

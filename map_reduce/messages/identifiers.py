@@ -58,6 +58,11 @@ PIECE_BYTES = 1 << 20
 UNCHECKED = bytes(DIGEST_BYTES)
 """In place of the digest of a block that never leaves its script's node, so nobody checks it."""
 
+RING_BITS = 160
+RING_SIZE = 1 << RING_BITS
+
+_NOT_IN_HOSTS = frozenset("[]/@ \t\r\n")
+
 
 def new_digest() -> blake2b:
     """A digest for data in pieces; its ``digest()`` equals :func:`digest_of` of all data."""
@@ -70,9 +75,6 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
 
 
 Identifier = NewType("Identifier", int)
-
-RING_BITS = 160
-RING_SIZE = 1 << RING_BITS
 
 
 def identifier_of(name: str) -> Identifier:
@@ -102,9 +104,6 @@ def in_arc(after: Identifier, x: Identifier, upto: Identifier) -> bool:
 def distance(start: Identifier, end: Identifier) -> int:
     """The clockwise distance from start to end."""
     return (end - start) % RING_SIZE
-
-
-_NOT_IN_HOSTS = frozenset("[]/@ \t\r\n")
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True, order=True, dict=True, cache_hash=True):

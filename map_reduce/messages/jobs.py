@@ -1,4 +1,4 @@
-"""Messages about jobs: their start, status, output and cost, and the history."""
+"""Messages that submit a job and follow it to its end."""
 
 from typing import Annotated
 
@@ -14,17 +14,20 @@ from map_reduce.messages.base import (
     Seconds,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.work import (
-    BlockRef,
-    Failure,
-    Functions,
-    OutputPart,
-    Split,
-    Tally,
-    WrittenLine,
-)
+from map_reduce.messages.splits import BlockRef, Split
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import Failure, Functions, OutputPart, WrittenLine
 
-# ------------------------------------------------------------------ figures
+SPEC_BYTES_MAX = 64 << 20
+"""Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
+times the bytes. Without a limit, a client could fill a node's memory."""
+
+OVER = -1
+
+CUT_OFF = -2
+
+ENDED = ("done", "failed", "cancelled")
+"""The phases of jobs that have ended."""
 
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
@@ -60,14 +63,6 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     partition_bytes: Spread = Spread()
     reduce_bytes: Spread = Spread()  # read by each reduce task
     reduce_s: Spread = Spread()
-
-
-# ------------------------------------------------------------------ jobs
-
-
-SPEC_BYTES_MAX = 64 << 20
-"""Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
-times the bytes. Without a limit, a client could fill a node's memory."""
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):
@@ -177,10 +172,6 @@ class JobsWatched(Response, frozen=True):
     epochs: tuple[int, ...]
 
 
-OVER = -1
-CUT_OFF = -2
-
-
 class Progress(msgspec.Struct, frozen=True, array_like=True):
     """The progress of a job. ``*_total`` is 0 while unknown; no number ever decreases."""
 
@@ -194,10 +185,6 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     input_bytes_total: int = 0
     attempts_failed: int = 0
     elapsed_s: float = 0.0
-
-
-ENDED = ("done", "failed", "cancelled")
-"""The phases of jobs that have ended."""
 
 
 class JobStatus(Response, frozen=True):
@@ -218,10 +205,6 @@ class JobStatus(Response, frozen=True):
     """Sent with the tally, by the job's master and once the job has ended."""
 
 
-# ----------------------------------------------------------------------
-# The standard output and error of tasks.
-
-
 class GetOutput(ClientRequest, frozen=True):
     """Ask what a job's tasks have written on this node, from line ``upto`` on. -> TaskOutput"""
 
@@ -237,181 +220,3 @@ class TaskOutput(Response, frozen=True):
     upto: int = 0
     cut: int = 0
     more: bool = False
-
-
-# ----------------------------------------------------------------------
-# The tasks of a running job, for people; the size of these messages is limited.
-
-
-SPANS_MAX = 4_000
-"""Bars of a timeline: more could not be distinguished."""
-
-LANES_MAX = 200
-"""Slots with their own line."""
-
-MARKS_MAX = 200
-"""Points in time at which a job's progress is noted."""
-
-BRIEF_SPANS_MAX, BRIEF_LANES_MAX, BRIEF_MARKS_MAX = 100, 20, 24
-"""The same for an ended job, which every node remembers: about 3 kB."""
-
-SLOW_TASKS_MAX = 20
-BARS_MAX = 256
-"""Bars for the sizes of partitions; if there are more partitions, neighbours are added up."""
-
-
-class GetTasks(ClientRequest, frozen=True):
-    """Ask a job's master for its tasks. -> JobTasks, NoJob"""
-
-    job_id: str
-
-
-class Lane(msgspec.Struct, frozen=True, array_like=True):
-    """A slot of a node."""
-
-    node: Address
-    slot: int
-
-
-class Span(msgspec.Struct, frozen=True, array_like=True):
-    """Attempts that ran one after another in a lane; only one if it is not short.
-
-    Times are milliseconds since the job's master began. ``kind``: ``map`` or ``reduce`` if they
-    counted, ``failed``, ``stopped`` if they were no longer needed, or ``running``.
-    """
-
-    lane: int
-    from_ms: int
-    upto_ms: int
-    busy_ms: int  # time in which attempts ran
-    attempts: int
-    kind: str
-
-
-class SlowTask(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt that runs, or waits at a node, and the reason for its duration."""
-
-    phase: str
-    task: int
-    first: int  # first record of its split
-    node: Address
-    for_s: float
-    expected_s: float | None  # the time for others of its size
-    done: float | None  # 0 … 1, if known
-    why: str
-
-
-class PaceMark(msgspec.Struct, frozen=True, array_like=True):
-    """A job's progress at one time."""
-
-    at_ms: int
-    records: int
-    input_bytes: int
-    tasks: int  # done
-    busy: int  # slots
-    memory_bytes: int = 0  # of their processes
-
-
-class Timeline(msgspec.Struct, frozen=True, array_like=True):
-    """Where and when attempts ran, and the progress over time."""
-
-    lanes: tuple[Lane, ...] = ()
-    spans: tuple[Span, ...] = ()
-    marks: tuple[PaceMark, ...] = ()
-    hidden: int = 0  # attempts that ran on slots without a lane
-
-
-class JobTasks(Response, frozen=True):
-    """``partitions`` are their sizes, with ``per_bar`` neighbours added up; ``waiting`` tasks have
-    not been given to a node, because of ``waits_for``."""
-
-    job_id: str
-    epoch: int
-    now_ms: int
-    timeline: Timeline
-    slow: tuple[SlowTask, ...]
-    waiting: int
-    waits_for: str
-    partitions: tuple[int, ...]
-    per_bar: int
-    reduced: float = 0.0  # 0 … 1, by bytes
-
-
-# ----------------------------------------------------------------------
-# Ended jobs (``jobs/history.py``).
-
-
-PAST_JOBS_MAX = 500
-"""Most ended jobs in one list: about 100 kB."""
-
-PAST_LINES_MAX = 16
-"""Most complete lines of the history in one answer: about 20 kB, and 512 kB at most."""
-
-
-class PastJobLine(msgspec.Struct, frozen=True, array_like=True):
-    """The beginning of a :class:`PastJob`, for lists of jobs.
-
-    Times are seconds since 1970: ``submitted_at_s`` by the client's clock, ``ended_at_s`` by that
-    of the job's last master. The ``epoch`` is the number of masters that the job had.
-    """
-
-    job_id: str
-    name: str
-    submitted_at_s: float
-    ended_at_s: float
-    epoch: int
-    progress: Progress
-    skipped: int  # records and keys that were left out
-
-
-class PastJob(PastJobLine, frozen=True, array_like=True):
-    """An ended job. Files keep it for weeks, so new fields, here and in its values, must come last
-    and have a default."""
-
-    failure: Failure | None = None
-    tally: Tally = Tally()
-    figures: Figures = Figures()
-    timeline: Timeline = Timeline()
-    command: str = ""  # that started the job's script
-
-
-class ListPastJobs(ClientRequest, frozen=True):
-    """Ask for ended jobs, the latest first: those whose ids have this ``beginning``, after the job
-    that ended at ``before_s`` and has the id ``before_id``. -> PastJobLines"""
-
-    before_s: float
-    before_id: str = ""
-    beginning: str = ""
-
-
-class PastJobLines(Response, frozen=True):
-    lines: tuple[PastJobLine, ...]
-    more: bool
-    known: int = 0  # total number of ended jobs that the node knows
-
-
-class GetPastJobs(ClientRequest, frozen=True):
-    """Ask for the lines of these jobs in the history. -> PastJobs"""
-
-    job_ids: Annotated[tuple[str, ...], msgspec.Meta(max_length=PAST_LINES_MAX)]
-
-
-class PastJobs(Response, frozen=True):
-    """Each line as it is in the file; unknown jobs are left out."""
-
-    lines: tuple[bytes, ...]
-
-
-class NewPastJobs(NodeRequest, frozen=True):
-    """Ask which ended jobs are new to the node since its ``upto``-th one. -> PastJobIds"""
-
-    life: Count
-    upto: Count
-
-
-class PastJobIds(Response, frozen=True):
-    """``life`` changes at each start of the node: then the numbers begin again."""
-
-    life: int
-    upto: int
-    job_ids: tuple[str, ...]

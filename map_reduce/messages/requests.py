@@ -8,19 +8,17 @@ import msgspec
 
 from map_reduce.messages.base import *
 from map_reduce.messages.blocks import *
+from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import *
 from map_reduce.messages.nodes import *
+from map_reduce.messages.orders import *
+from map_reduce.messages.records import *
+from map_reduce.messages.ring import *
+from map_reduce.messages.splits import *
+from map_reduce.messages.tally import *
+from map_reduce.messages.timeline import *
 from map_reduce.messages.work import *
-
-
-class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A message with its sender. A client is in no cluster: cluster_id "", sender None."""
-
-    cluster_id: str
-    sender: Member | None
-    body: Message
-
 
 MESSAGES: tuple[type[Message], ...] = tuple(
     kind for base in Message.__subclasses__() for kind in base.__subclasses__()
@@ -35,3 +33,11 @@ HELD = (GetJob, GetCheck)
 
 HOLD_S_MAX = 60.0
 """The longest time for which a node holds an answer back, even if the request allows more."""
+
+
+class Request(msgspec.Struct, frozen=True, array_like=True):
+    """A message with its sender. A client is in no cluster: cluster_id "", sender None."""
+
+    cluster_id: str
+    sender: Member | None
+    body: Message

@@ -20,13 +20,10 @@ the longer it waits, and different nodes can decide differently:
                                                                             helps
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
 
-Four of them are defaults of settings in ``server/configs.py``.
+``ring/detector.py`` explains how the times of the ring work together. Four of them are defaults of settings in ``server/configs.py``.
 """
 
 from __future__ import annotations
-
-# ------------------------------------------------------------------ a member of the ring
-# ring/view.py explains how these work together.
 
 DEAD_AFTER_S = 5.0
 """Seconds of refused connections (``MR_DEAD_AFTER``). No process listens there, so it has ended or
@@ -63,18 +60,6 @@ CLEAN_ROUNDS = 3
 
 PAUSE_S_MIN = 2.0
 
-
-def pause_s_max(interval_s: float, timeout_s: float) -> float:
-    """Return the longest normal pause. After a longer one a member was stopped itself, so it does
-    not count that time as the others' silence.
-
-    Normally a member pauses for at most one maintenance interval and one timeout.
-    """
-    return max(PAUSE_S_MIN, 2 * (interval_s + timeout_s))
-
-
-# ------------------------------------------------------------------ a node with tasks
-
 TASKS_SILENT_S = 10.0
 """Seconds without a sign of life after which a master gives a node's attempts to others. Half of
 ``SILENT_AFTER_S``, because running a task twice costs less than removing a member from the ring."""
@@ -89,8 +74,6 @@ ITSELF_S_MAX = 4.0
 NO_NODE_S_MAX = 30.0
 """A job fails after this time in which no node accepted its tasks, or none could read its input."""
 
-# ------------------------------------------------------------------ a member of a record
-
 RECORD_MOVE_AFTER_S = 30.0
 """Seconds (``MR_RECORD_MOVE_AFTER``). The ring has declared the member dead by then, and a node
 that restarts is back, with its records."""
@@ -98,8 +81,6 @@ that restarts is back, with its records."""
 RECORD_PAUSE_S_MAX = 10.0
 """A node that reached no other node for longer was stopped itself, so it starts to count the
 others' silence again."""
-
-# ------------------------------------------------------------------ the master of a job
 
 LEASE_S = 1.5
 """Seconds of silence after which a watcher takes over (``MR_LEASE``). This is short because the job
@@ -127,8 +108,6 @@ JOB_UNKNOWN_S = 30.0
 """If no node has known a job for this long, nodes delete its tasks and outputs. A majority of its
 record's members can restart in that time."""
 
-# ------------------------------------------------------------------------------------------ clients
-
 JOB_LOST_S = 15.0
 """A client gives up a job after this time in which all nodes refused connections, or none knew the
 job. If a job's master dies, other nodes still know the job."""
@@ -148,3 +127,12 @@ there."""
 SHOWN_S_MAX = 10.0
 """A script describes its jobs each second while a page about them is open. If the description is
 older, the script has died or is frozen."""
+
+
+def pause_s_max(interval_s: float, timeout_s: float) -> float:
+    """Return the longest normal pause. After a longer one a member was stopped itself, so it does
+    not count that time as the others' silence.
+
+    Normally a member pauses for at most one maintenance interval and one timeout.
+    """
+    return max(PAUSE_S_MIN, 2 * (interval_s + timeout_s))

@@ -18,9 +18,9 @@ from typing import Any
 from map_reduce.pickling.changes import when_imported
 from map_reduce.pickling.objects import is_own
 from map_reduce.pickling.rebuild import HERE
+from map_reduce.util.descriptors import allow_open_files
 from map_reduce.util.environment import import_path
 from map_reduce.util.lazy import Late
-from map_reduce.util.machine import allow_open_files
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 

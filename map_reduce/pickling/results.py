@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any, BinaryIO
 
 from map_reduce.errors import BadKeyError, UserCodeError
-from map_reduce.util.machine import not_collecting
+from map_reduce.util.gc_pause import not_collecting
 from map_reduce.util.native import compiled
 
 Lists = tuple[list[Any], list[Any]]

@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from map_reduce.messages.work import TextFormat
+from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.lines import PieceAt, decode_leniently, line_ends, lines_backwards, quotes
 
 SHORT_ROWS_MIN = 5

@@ -25,7 +25,7 @@ import msgspec
 
 from map_reduce.counters import STRAY_QUOTES, counter
 from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.csv_quotes import (
     QuotedFields,
     has_separators,

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError, shortened
-from map_reduce.messages.work import Rows
+from map_reduce.messages.splits import Rows
 
 SEPARATORS = ",;\t|"
 SAMPLE_ROWS = 200

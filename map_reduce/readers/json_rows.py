@@ -16,7 +16,7 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.messages.base import json_decoder
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.lines import (
     FoundRecords,
     Lines,

@@ -9,7 +9,7 @@ from typing import Any
 from map_reduce.errors import (
     ClusterError,
 )
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.lines import FoundRecords, Lines, PieceAt, RecordKind, Undecodable, look
 

@@ -30,7 +30,7 @@ from map_reduce.errors import (
     InputUnreadableError,
     shortened,
 )
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.util.native import count_line_ends, lines_of, split_lines
 
 # ------------------------------------------------------------------ line ends in each encoding

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.errors import InputEncodingError
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.lines import (
     FoundRecords,
     Lines,

@@ -19,7 +19,7 @@ from map_reduce.errors import (
     InputChangedError,
     InputUnreadableError,
 )
-from map_reduce.messages.work import FileText, FileTexts, TextFormat
+from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.kinds import begin, kind_of
 from map_reduce.readers.lines import LOOK_BYTES, LineEnds, Lines, PieceAt, line_ends
 from map_reduce.readers.storage.compression import Stream, packing_of, unpacked

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.lines import FoundRecords, Lines, PieceAt, RecordKind, Undecodable
 from map_reduce.readers.storage.compression import packing_of

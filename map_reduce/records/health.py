@@ -7,15 +7,10 @@ from typing import NamedTuple
 
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import Message, names
-from map_reduce.messages.blocks import (
-    ListRecords,
-    RecordLine,
-    RecordLines,
-    Replica,
-)
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.records import ListRecords, RecordLine, RecordLines, Replica
 from map_reduce.records.paxos import Held
-from map_reduce.ring.lookup import majority
+from map_reduce.ring.placement import majority
 from map_reduce.transport import Ask, Procedure
 
 # ------------------------------------------------------------------ from outside the ring

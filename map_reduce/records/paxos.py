@@ -88,7 +88,9 @@ import msgspec
 from map_reduce.errors import ProtocolError, Refused, Undecided, Unreachable
 from map_reduce.messages import Message, No
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Member, sha256
+from map_reduce.messages.names import NamesByJob
+from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,
@@ -102,8 +104,6 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Address, Member, sha256
-from map_reduce.messages.names import NamesByJob
 
 T = TypeVar("T")
 

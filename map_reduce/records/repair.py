@@ -52,12 +52,8 @@ import msgspec
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages import names
-from map_reduce.messages.blocks import (
-    Config,
-    RecordState,
-    Replica,
-)
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
 from map_reduce.records.health import odd
 from map_reduce.records.paxos import FORGET_INTERVAL_S, Held, Record, members_of, next_config
@@ -72,7 +68,7 @@ from map_reduce.records.steps import (
     RecordWish,
     SeeReplicas,
 )
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import perform
 

@@ -41,7 +41,8 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message, No, names
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
+from map_reduce.messages.records import (
     AcceptRecord,
     Config,
     GetRecord,
@@ -52,7 +53,6 @@ from map_reduce.messages.blocks import (
     Replica,
     ReplicaIs,
 )
-from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import (
     Acceptor,
@@ -68,10 +68,10 @@ from map_reduce.records.paxos import (
     Settled,
     home_of,
 )
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock, Posted
+from map_reduce.transport.lanes import LaneCall, Lanes
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import LaneCall, Lanes
 from map_reduce.util.lazy import Log
 
 # ----------------------------------------------------------------------

@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from map_reduce.messages.blocks import (
-    Config,
-    Replica,
-)
 from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.messages.records import Config, Replica
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.paxos import Record
 

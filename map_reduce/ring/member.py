@@ -88,7 +88,6 @@ from map_reduce.messages import (
     Sighting,
 )
 from map_reduce.messages.identifiers import (
-    RING_BITS,
     RING_SIZE,
     Address,
     Identifier,
@@ -98,8 +97,13 @@ from map_reduce.messages.identifiers import (
     in_arc,
 )
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
-from map_reduce.ring.lookup import find_place, lookup
-from map_reduce.ring.view import MEMBERS_MAX, Detector, MembershipView
+from map_reduce.ring.acquaintances import Acquaintances
+from map_reduce.ring.detector import Detector
+from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.join import find_place
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.successors import goes_round, truncated
+from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.transport import Ask, Procedure, T, translated
 
 ASKED_ABOUT_MAX = 8
@@ -117,6 +121,33 @@ DENSITY_ERROR_MAX = 4
 CLOSEST_MAX = 16
 """Members in a route that leads on: as many as a list has. With four, if half of the ring is dead,
 one lookup in thirty finds no path."""
+
+PROBES_MAX = 3
+"""Successors that one round pings, at most; the same for suspects of others."""
+
+PARTNERS_MAX = 3
+"""Members that one round gossips with while there is fresh news."""
+
+WITNESSES = 3
+"""Members that one round asks about one suspect (SWIM's k)."""
+
+SUSPECTS_MAX = 8
+"""Suspects that one round asks about."""
+
+INQUIRIES_MAX = 6
+"""Members that one round asks about suspects, in total."""
+
+_NAMES_ITSELF = (Pong, Neighbours)
+"""Answers that name the member that gave them."""
+
+LAST_RESORTS_MAX = 64
+"""Members that are asked if the whole list is dead."""
+
+REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
+"""Between two looks for another ring. Nodes that start together can begin several rings, so the
+first looks follow one another quickly."""
+
+REUNITE_GROWTH = 1.5
 
 
 class Standing(Enum):
@@ -164,8 +195,6 @@ class RingState:
         self._failed_this_round: set[Member] = set()
         self.on_death: Callable[[Member], None] = lambda member: None
         """Called when the detector has declared a member dead."""
-
-    # -------------------------------------------------------------- what the member knows
 
     @property
     def joined(self) -> bool:
@@ -224,8 +253,6 @@ class RingState:
         known = [member.address for member in (*self.successors, *self.acquaintances.view())]
         return tuple(dict.fromkeys([*known, *self.acquaintances.remembered()]))
 
-    # -------------------------------------------------------------- news of other members
-
     def heard_from(self, member: Member) -> None:
         """Note a request or reply of any kind from this incarnation of the member."""
         if member == self.me:
@@ -266,8 +293,6 @@ class RingState:
                 self.detector.missed()
             else:
                 self.detector.refuted(member)
-
-    # -------------------------------------------------------------- answers
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
         """The immediate answer to a message of the ring; None for any other message."""
@@ -420,164 +445,6 @@ class RingState:
         self.acquaintances.learn(self.detector.living(members))
 
 
-# ----------------------------------------------------------------------
-# The finger table: shortcuts across large rings (Stoica et al., SIGCOMM 2001, section 4.3).
-#
-# Finger i of a member n is the owner of n + 2**i, for i from 0 to 159. With N members, only about
-# log2 N of these owners differ. So a round of repair looks up the first start behind the successor
-# list, learns its owner, and continues with the first start behind that owner. A whole round costs
-# about log2(N / list length) lookups, and none if the list goes round the whole ring.
-#
-# Fingers only make lookups shorter; a wrong one costs a detour.
-
-
-class Fingers:
-    """The distinct fingers of one member, and the start to look up next."""
-
-    def __init__(self, me: Member) -> None:
-        self._here = me.identifier
-        self._owners: dict[int, Member] = {}  # by the lowest exponent with this owner
-        self._reached = 0  # how far, clockwise from here, this round has looked
-
-    def members(self) -> tuple[Member, ...]:
-        return tuple(self._owners.values())
-
-    def next_start(self, covered: Identifier) -> Identifier | None:
-        """The next start to look up, or None at the end of a round.
-
-        ``covered`` is the last member of the successor list: starts up to it need no finger.
-        """
-        behind_list = distance(self._here, covered)
-        self._reached = max(self._reached, behind_list)
-        for exponent in [i for i in self._owners if i < behind_list.bit_length()]:
-            del self._owners[exponent]
-        exponent = self._reached.bit_length()
-        # 2**(bit_length) is the first power of two above reached; reached itself is covered.
-        if self._reached == 0 or exponent >= RING_BITS:
-            self._reached = 0
-            return None
-        return Identifier((self._here + (1 << exponent)) % RING_SIZE)
-
-    def found(self, start: Identifier, owner: Member) -> None:
-        """Note the owner of a start that :meth:`next_start` returned."""
-        exponent = distance(self._here, start).bit_length() - 1
-        self._owners[exponent] = owner
-        reached = distance(self._here, owner.identifier)
-        if reached < (1 << exponent):  # the owner is this member or behind it: round complete
-            self._owners = {i: finger for i, finger in self._owners.items() if i < exponent}
-            self._reached = RING_SIZE - 1
-            return
-        for skipped in range(exponent + 1, min(reached.bit_length(), RING_BITS)):
-            self._owners.pop(skipped, None)
-        self._reached = reached
-
-    def skip(self, start: Identifier) -> None:
-        """Continue with the next start, since the lookup of this one failed."""
-        self._reached = max(self._reached, distance(self._here, start))
-
-    def clear(self) -> None:
-        self._owners.clear()
-
-    def forget(self, member: Member) -> None:
-        self._owners = {i: owner for i, owner in self._owners.items() if owner != member}
-
-
-# ----------------------------------------------------------------------
-# Members worth asking that are not in the successor list.
-#
-# Two memories heal failures that the list alone cannot:
-#
-# - the **view** (``view.py``): the known members of the ring. Stabilize adopts the nearest live one
-#   between itself and its successor, which undoes every wrong drop;
-# - the **remembered**: a few addresses of dropped members, and the seeds. Asking them regularly
-#   reunites two halves of the ring after a partition.
-#
-# Nothing in here is trusted: a member is adopted only once it has answered itself.
-
-
-REMEMBERED_MAX = 8
-"""Remembered dropped members, at most; the same for seeds."""
-
-GOLDEN = 0.6180339887498949
-"""Steps of this part of a list soon come near every place in it, and repeat none for long."""
-
-
-class Acquaintances:
-    """The view of one member, and the addresses that it remembers."""
-
-    def __init__(self, me: Member, members_max: int = MEMBERS_MAX) -> None:
-        self._me = me
-        self.members = MembershipView(me, members_max)
-        self._dropped: dict[Address, None] = {}
-        self._seeds: dict[Address, None] = {}
-        self._turn = 0
-        self._step = me.identifier & 0xFFFF  # each member visits the others in a different order
-
-    def view(self) -> tuple[Member, ...]:
-        """The members of the view, nearest clockwise first."""
-        return self.members.living()
-
-    def learn(self, members: Iterable[Member]) -> None:
-        """Note members that another member named; the latest incarnation of an address stays."""
-        self.members.learn(members)
-
-    def forget(self, member: Member) -> None:
-        self.members.forget(member)
-
-    def next_partner(self) -> Member | None:
-        """The next member of the view to gossip with, in an order that looks random."""
-        if not (living := self.members.living()):
-            return None
-        self._step += 1
-        return living[int(self._step * GOLDEN * len(living)) % len(living)]
-
-    def remember_dropped(self, member: Member) -> None:
-        _bounded(self._dropped, member.address)
-
-    def remember_seeds(self, seeds: Iterable[Address]) -> None:
-        for seed in seeds:
-            if seed != self._me.address:
-                _bounded(self._seeds, seed)
-
-    def remembered(self) -> tuple[Address, ...]:
-        return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
-
-    def next_remembered(self) -> Address | None:
-        if not (remembered := self.remembered()):
-            return None
-        self._turn += 1
-        return remembered[self._turn % len(remembered)]
-
-
-def _bounded(addresses: dict[Address, None], address: Address) -> None:
-    addresses.pop(address, None)
-    addresses[address] = None
-    if len(addresses) > REMEMBERED_MAX:
-        del addresses[next(iter(addresses))]
-
-
-# ------------------------------------------------------------------ its actions
-
-
-PROBES_MAX = 3
-"""Successors that one round pings, at most; the same for suspects of others."""
-
-PARTNERS_MAX = 3
-"""Members that one round gossips with while there is fresh news."""
-
-WITNESSES = 3
-"""Members that one round asks about one suspect (SWIM's k)."""
-
-SUSPECTS_MAX = 8
-"""Suspects that one round asks about."""
-
-INQUIRIES_MAX = 6
-"""Members that one round asks about suspects, in total."""
-
-_NAMES_ITSELF = (Pong, Neighbours)
-"""Answers that name the member that gave them."""
-
-
 class InTouch(RingState):
     """A member's own requests, except those that keep its place. See :class:`RingMember`."""
 
@@ -648,8 +515,6 @@ class InTouch(RingState):
         able = (m for m in behind if m != suspect and not self.suspects(m))
         return list(islice(able, WITNESSES))
 
-    # -------------------------------------------------------------- asking
-
     def _noting(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run the procedure, answer its requests to this member, and note which peers answered."""
         return translated(procedure, self._noted)
@@ -707,19 +572,6 @@ class InTouch(RingState):
         return reply is not None
 
 
-# ------------------------------------------------------------------ the member
-
-
-LAST_RESORTS_MAX = 64
-"""Members that are asked if the whole list is dead."""
-
-REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
-"""Between two looks for another ring. Nodes that start together can begin several rings, so the
-first looks follow one another quickly."""
-
-REUNITE_GROWTH = 1.5
-
-
 class RingMember(InTouch):
     """The state of one member, its answers, and the steps that keep it in its place.
 
@@ -744,8 +596,6 @@ class RingMember(InTouch):
     _next_reunion_s: float | None = None
     settled = False
     """Whether the last stabilize changed nothing since the one before it."""
-
-    # -------------------------------------------------------------- becoming a member
 
     def create(self) -> None:
         """Begin a new ring. Only an operator does this; it is never a recovery from an error."""
@@ -782,8 +632,6 @@ class RingMember(InTouch):
         for peer in dict.fromkeys(side for side in sides if side not in (None, self.me)):
             assert peer is not None
             yield from self._tell(peer, farewell)
-
-    # -------------------------------------------------------------- keeping its place
 
     def maintain(self) -> Procedure[None]:
         """Run one round. After an error the next round does what is left."""
@@ -927,8 +775,6 @@ class RingMember(InTouch):
         elif self.predecessor is not None and self.believed_dead(self.predecessor):
             self.predecessor = self.me  # a joiner died before it became the successor
 
-    # -------------------------------------------------------------- fingers and other rings
-
     def fix_finger(self) -> Procedure[None]:
         """Look up one finger, or none if the view holds the whole ring."""
         if not self.joined or self.alone or len(self.successors) < self._successors_max:
@@ -980,50 +826,3 @@ class RingMember(InTouch):
         if self.owns(target):
             return self._route(target).members
         return (yield from self._noting(lookup(target, [self.me])))
-
-
-# ----------------------------------------------------------------------
-# The successor list: the next members clockwise, nearest first.
-#
-# A member is cut off only if its whole list dies before it was refreshed, so the list lets the ring
-# survive mass failures. Zave's proof (arXiv 1610.01140) keeps lists at a fixed length by padding,
-# which needs length + 1 members from the start. Ours are *truncated*: a list ends before it would
-# reach its owner again, so a ring of three has lists of two, and one member can begin a ring::
-#
-#     ring of a b c d, length_max 16          ring of a … z, length_max 3
-#     a: b c d                                a: b c d
-#
-# A list is never longer than ``length_max``, is in strict clockwise order, and names its owner only
-# if the owner is alone: then it is ``(owner,)``.
-
-
-def truncated(
-    owner: Member, head: Member, rest: Iterable[Member], length_max: int
-) -> tuple[Member, ...]:
-    """``head``, then the part of ``rest`` that is in order and does not reach ``owner``.
-
-    ``rest`` is usually the list of ``head``. Members after the first one that is out of order are
-    left out: the head sends a better list once it has one.
-    """
-    chain = [head]
-    last = head.identifier
-    end = owner.identifier
-    for member in rest:
-        identifier = member.identifier
-        if len(chain) == length_max or identifier == end or not between(end, last, identifier):
-            break
-        chain.append(member)
-        last = identifier
-    return tuple(chain)
-
-
-def goes_round(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
-    """Whether ``head`` and ``rest`` lead back to the owner in order, and so name the whole ring."""
-    last = head.identifier
-    for member in rest:
-        if member.identifier == owner.identifier:
-            return True
-        if not between(owner.identifier, last, member.identifier):
-            return False
-        last = member.identifier
-    return False

@@ -45,8 +45,6 @@ class Ring:
         self._closing = threading.Event()
         member.on_death = lambda dead: log.info("%s is considered dead", dead)
 
-    # ------------------------------------------------------------------ for handlers
-
     def handle(self, message: Message, sender: Member | None) -> Message | None:
         """The member's immediate answer; None if the message does not belong to the ring."""
         with self._lock:
@@ -73,8 +71,6 @@ class Ring:
         """Whether this node has heard that the member left in order; otherwise it died."""
         with self._lock:
             return self._member.acquaintances.members.has_left(member)
-
-    # ------------------------------------------------------------------ for threads
 
     def create(self, seeds: Sequence[Address] = ()) -> None:
         """Begin a ring; regularly ask ``seeds`` whether they are in another one."""

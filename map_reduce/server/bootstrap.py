@@ -24,7 +24,7 @@ from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import Resolver, is_ip_address, is_own_address
+from map_reduce.transport.resolver import Resolver, is_ip_address, is_own_address
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

@@ -25,7 +25,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
-from map_reduce.util.environment import (
+from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     FILE_VARIABLE,
     cluster_file_path,

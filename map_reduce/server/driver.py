@@ -42,7 +42,8 @@ from map_reduce.messages import (
 )
 from map_reduce.records.service import Parallel, Records
 from map_reduce.records.steps import grant
-from map_reduce.transport.peers import Peers, answer_each, perform
+from map_reduce.transport.batching import answer_each
+from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import Threads
 
 T = TypeVar("T")

@@ -24,8 +24,8 @@ from map_reduce.messages import HealthProblem
 from map_reduce.messages.base import json_decoder
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.service import OwnReplica
+from map_reduce.transport.roles import WARN_DAYS
 from map_reduce.transport.threads import Loop
-from map_reduce.transport.wire import WARN_DAYS
 
 log = logging.getLogger(__name__)
 

@@ -101,14 +101,14 @@ from map_reduce.messages import (
     identifier_bytes,
     names,
 )
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import (
     AcceptRecord,
     GetRecord,
     GetReplica,
     ListRecords,
     PrepareRecord,
 )
-from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.paxos import FORGET_INTERVAL_S
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Parallel, Records, RecordStore
@@ -118,11 +118,15 @@ from map_reduce.server.driver import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, Request
 from map_reduce.server.status_file import SHOWING_S, Showing, command_here
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
 from map_reduce.transport import Transport
-from map_reduce.transport.peers import Lateness, Peers, Post, perform
-from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock
-from map_reduce.util.environment import history_folder
-from map_reduce.util.fs import Scratch, folder_inside, make_private
+from map_reduce.transport.batching import Post
+from map_reduce.transport.clock import MonotonicClock
+from map_reduce.transport.deadlines import Lateness
+from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.threads import Loop, LoopTask
+from map_reduce.util.data_folder import folder_inside, make_private
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import Scratch
+from map_reduce.util.user_folders import history_folder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import Repair

@@ -22,7 +22,8 @@ from map_reduce.server.discovery import credentials
 from map_reduce.server.node import Node
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.machine import allow_open_files, memory_bytes, signal_at_end
+from map_reduce.util.descriptors import allow_open_files, signal_at_end
+from map_reduce.util.machine import memory_bytes
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer

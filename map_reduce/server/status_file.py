@@ -37,9 +37,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.timeouts import SHOWN_S_MAX
-from map_reduce.util.environment import scripts_folder
 from map_reduce.util.lazy import Log
 from map_reduce.util.redaction import redact_arguments
+from map_reduce.util.user_folders import scripts_folder
 
 log = Log(__name__)
 

@@ -10,7 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.util.fs import Scratch, make_private
+from map_reduce.util.data_folder import make_private
+from map_reduce.util.scratch import Scratch
 from map_reduce.workers.launch import DEFAULT_LIMITS, Launch, Limits, WorkerUser
 from map_reduce.workers.pool.spawner import Births
 

@@ -24,12 +24,15 @@ from map_reduce.messages import Cluster, Done, GetNode, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 from map_reduce.records.service import Records
-from map_reduce.ring.lookup import lookup, survey
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.survey import survey
 from map_reduce.server.bootstrap import first_answer
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.transport import Posted, Transport
-from map_reduce.transport.peers import AnswerTimes, Peers, perform
-from map_reduce.transport.threads import MonotonicClock, is_ip_address
+from map_reduce.transport.clock import MonotonicClock
+from map_reduce.transport.deadlines import AnswerTimes
+from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.resolver import is_ip_address
 from map_reduce.util.lazy import Log
 
 if TYPE_CHECKING:  # half of what a client of a ring would import

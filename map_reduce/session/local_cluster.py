@@ -21,7 +21,8 @@ from typing import IO
 
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.invariants import census, is_ideal
+from map_reduce.ring.census import census
+from map_reduce.ring.invariants import is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import (
     CERTS_VARIABLE,
@@ -36,8 +37,8 @@ from map_reduce.server.discovery import (
 from map_reduce.session.cluster import connect
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.environment import FILE_VARIABLE, cluster_file_path
-from map_reduce.util.fs import remove_abandoned
+from map_reduce.util.scratch import remove_abandoned
+from map_reduce.util.user_folders import FILE_VARIABLE, cluster_file_path
 
 log = logging.getLogger(__name__)
 WHOLE_POLL_S = 0.05

@@ -19,7 +19,7 @@ from map_reduce.pickling.objects import (
     MAINS,
     is_own,
 )
-from map_reduce.util.machine import frame_of
+from map_reduce.util.gc_pause import frame_of
 
 _OPTIMIZED = 1  # ``inspect.CO_OPTIMIZED``: the code of a function
 _IMPORT_NAME = opcode.opmap["IMPORT_NAME"]

@@ -28,7 +28,7 @@ from map_reduce.server.discovery import credentials
 from map_reduce.session.cluster import Access, connect
 from map_reduce.session.local_cluster import NodeLaunch, NodeProcess, end_all
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.fs import remove_abandoned
+from map_reduce.util.scratch import remove_abandoned
 
 FOLDER_PREFIX = "map-reduce-chaos-"
 LOG_LINES = 10

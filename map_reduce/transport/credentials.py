@@ -1,4 +1,4 @@
-"""Load the credentials of a process, a token or certificates, and prove them to the other end.
+"""Load the credentials with which a process proves that it belongs to a cluster.
 
 **A token** is 256 random bits that only one user of a machine can read. It is never sent; both ends
 prove by a keyed hash that they have it. It works on loopback only.
@@ -22,13 +22,8 @@ key usage also forbids it to be a TLS server.
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
-import hmac
 import logging
 import os
-import re
-import secrets
 import ssl
 import stat
 import threading
@@ -36,35 +31,49 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from Pyro4 import message
-
-from map_reduce._version import VERSION
-from map_reduce.errors import ConfigError, NotTrusted, ProtocolError
+from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.channel import (
-    GREETING_BYTES_MAX,
-    GREETING_HEAD,
-    Channel,
-    ConnectionLost,
-    read_greeting,
-)
-from map_reduce.transport.wire import WARN_DAYS, Caller, Role, plain_host
+from map_reduce.transport.roles import WARN_DAYS, Caller, Role, plain_host
 
 log = logging.getLogger("map_reduce.transport")
+
 AUTHORITIES_NAME = "authorities.pem"
 CERTIFICATE_NAME = "certificate.pem"
 KEY_NAME = "key.pem"
 ROLE_URI = "urn:map-reduce:role:"
-
 TOKEN_BYTES = 32
 FILE_BYTES_MAX = 1 << 20
-
 EVERY_ADDRESS = ("0.0.0.0", "::")
-
 HOW_TO_GET_CERTIFICATES = (
     "map-reduce certs init, then map-reduce certs issue NAME --host {host}; then set "
     "MR_CERTS_FOLDER to the folder that they print"
 )
+
+_CLOCK = "(or this machine's clock is wrong)"
+
+_RENEW = "renew it with map-reduce certs issue NAME --renew"
+
+_REASONS = {
+    9: f"the certificate is not valid yet {_CLOCK}",
+    10: f"the certificate has expired {_CLOCK}; {_RENEW}",
+    18: "the certificate was not issued by any authority",
+    19: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    20: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    21: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    26: "the certificate is not valid for this use; for example, a node cannot use a client's "
+    "certificate",
+    62: f"the certificate is for another host; {_RENEW} with --host",
+    64: f"the certificate is for another address; {_RENEW} with --host",
+}
+
+_ALERTS = {
+    "ALERT_CERTIFICATE_REQUIRED": "it requires a certificate, and none was sent",
+    "ALERT_UNKNOWN_CA": f"it does not have our authority in its {AUTHORITIES_NAME}",
+    "ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
+    "ALERT_BAD_CERTIFICATE": "it does not accept our certificate",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "it does not accept our certificate for this use",
+    "ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
+}
 
 
 class Token:
@@ -321,35 +330,9 @@ def _own_certificate(server: ssl.SSLContext, certificate: Path, key: Path) -> di
         raise ConfigError(f"{certificate} has names that cannot be read ({error})") from error
 
 
-_CLOCK = "(or this machine's clock is wrong)"
-_RENEW = "renew it with map-reduce certs issue NAME --renew"
-_REASONS = {
-    9: f"the certificate is not valid yet {_CLOCK}",
-    10: f"the certificate has expired {_CLOCK}; {_RENEW}",
-    18: "the certificate was not issued by any authority",
-    19: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
-    20: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
-    21: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
-    26: "the certificate is not valid for this use; for example, a node cannot use a client's "
-    "certificate",
-    62: f"the certificate is for another host; {_RENEW} with --host",
-    64: f"the certificate is for another address; {_RENEW} with --host",
-}
-
-
 def why_rejected(error: ssl.SSLCertVerificationError) -> str:
     """A message for people: why a certificate was not accepted here."""
     return _REASONS.get(error.verify_code, f"the certificate is not valid: {error.verify_message}")
-
-
-_ALERTS = {
-    "ALERT_CERTIFICATE_REQUIRED": "it requires a certificate, and none was sent",
-    "ALERT_UNKNOWN_CA": f"it does not have our authority in its {AUTHORITIES_NAME}",
-    "ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
-    "ALERT_BAD_CERTIFICATE": "it does not accept our certificate",
-    "ALERT_UNSUPPORTED_CERTIFICATE": "it does not accept our certificate for this use",
-    "ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
-}
 
 
 def why_failed(error: OSError) -> str:
@@ -363,257 +346,6 @@ def why_failed(error: OSError) -> str:
     if reason in ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST"):
         return "it does not speak TLS: it runs without certificates, or is another program"
     return reason or str(error)
-
-
-# ----------------------------------------------------------------------
-# Exchange the first messages on a connection, by which both ends identify each other.
-#
-# A node has two daemons. The control daemon is at the node's address, and its greeting says where
-# the other one is. The bulk daemon has its own port, and a caller must greet it with the number
-# that it drew when it began to listen. So a caller that sends or requests pieces of blocks cannot
-# reach another node that got the port after a restart. Both daemons want the same proof.
-#
-# With certificates, the proof is the TLS handshake that comes before:
-#
-#     caller                              control daemon             bulk daemon
-#       ◀═ TLS 1.3, both certificates ═════▶
-#       ── "map-reduce/4 control" ─────────▶
-#       ◀─ "map-reduce/4 bulk 4711 7f3a…" ──
-#       ◀═ TLS 1.3, both certificates ════════════════════════════════▶
-#       ── "map-reduce/4 7f3a…" ──────────────────────────────────────▶
-#       ◀─ "map-reduce/4" ─────────────────────────────────────────────
-#
-# A token needs a challenge in both directions. Each end draws a nonce, and proves that it has the
-# token by an HMAC-SHA256 over all that was said, both nonces, the daemon's address and port as
-# each end sees them, and the name of the speaker:
-#
-#       ── "map-reduce/4 control NONCE" ───▶
-#       ◀─ "map-reduce/4 NONCE PROOF" ──────   and from now on the caller trusts the daemon
-#       ── PROOF ──────────────────────────▶   and the daemon the caller
-#       ◀─ "map-reduce/4 bulk 4711 7f3a…" ──
-#
-# The nonces prevent a proof from being used twice, and the speaker's name prevents it from being
-# sent back. The address protects against a process that took over a node's old port: it cannot
-# pass all messages on to a node and use the caller's proof there. Later messages are not
-# encrypted, so tokens are for loopback, where only the system sees them.
-
-
-PROTOCOL = "map-reduce/4"
-"""The number changes with the format."""
-
-SPOKEN = re.compile(r"map-reduce/\d+")
-
-CONTROL = "control"
-"""The name of a node's control daemon in greetings."""
-
-NONCE_CHARACTERS = 32
-
-PYRO4_TAG = b"PYRO"
-"""The first bytes of each frame. A TLS handshake begins with another byte."""
-
-_BY_TOKEN = Caller(Role.NODE, "of this user")
-
-
-class GreetingRefused(ConnectionError):
-    """Another daemon listens there, or it refuses this caller."""
-
-
-class Rejected(ConnectionError):
-    """The caller has not proved that it belongs here. ``hint`` can be sent to it."""
-
-    def __init__(self, hint: str) -> None:
-        super().__init__(hint)
-        self.hint = hint
-
-
-class BulkPlane(NamedTuple):
-    """The place of a node's bulk daemon, from its control daemon's greeting."""
-
-    port: int
-    instance: str
-
-    def __str__(self) -> str:
-        return f"{PROTOCOL} bulk {self.port} {self.instance}"
-
-    def at(self, peer: Address) -> Address:
-        """The bulk daemon's address, from the control daemon's."""
-        return Address(peer.host, self.port)
-
-    @classmethod
-    def parse(cls, text: object) -> BulkPlane:
-        """Raises ProtocolError if the text is not a control daemon's answer."""
-        words = text.split(" ") if isinstance(text, str) else []
-        if len(words) == 4 and words[:2] == [PROTOCOL, "bulk"]:
-            port, instance = words[2:]
-            if port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65536 and instance:
-                return cls(int(port), instance)
-        raise ProtocolError(f"not the greeting of a node of this version: {text!r}")
-
-
-# ------------------------------------------------------------------ the answering side
-
-
-def let_in(channel: Channel, credentials: Credentials, plane: str, deadline: float) -> Caller:
-    """Identify the caller that has connected to the daemon called ``plane``.
-
-    Raises:
-        Rejected: the caller did not prove that it belongs here.
-        TimeoutError, ConnectionError, ProtocolError: as the channel does.
-    """
-    if isinstance(credentials, Certificates):
-        return _let_in_by_certificate(channel, credentials, plane, deadline)
-    hello = receive_text(channel, (message.MSG_CONNECT,), deadline)
-    nonce = _check_hello(hello, plane, words_max=3)
-    if len(nonce) != NONCE_CHARACTERS:
-        raise Rejected("this node requires the token of its user, or runs another version")
-    challenge = secrets.token_hex(NONCE_CHARACTERS // 2)
-    said = (hello, challenge, _daemon_end(channel.sock.getsockname()))
-    answer = f"{PROTOCOL} {challenge} {_proof(credentials, 'daemon', said)}"
-    send_text(channel, message.MSG_CONNECTOK, answer, deadline)
-    proof = receive_text(channel, (message.MSG_CONNECT,), deadline)
-    if not hmac.compare_digest(proof, _proof(credentials, "caller", said)):
-        raise Rejected(
-            "wrong token: this node belongs to another user, or was started with another token"
-        )
-    return _BY_TOKEN
-
-
-def _let_in_by_certificate(
-    channel: Channel, certificates: Certificates, plane: str, deadline: float
-) -> Caller:
-    if channel.next_byte(deadline) == PYRO4_TAG[:1]:  # a caller without certificates
-        receive_text(channel, (message.MSG_CONNECT,), deadline)
-        raise Rejected(
-            "this node requires certificates: set MR_CERTS_FOLDER to the folder of yours"
-        )
-    try:
-        channel.encrypt(certificates.loaded.server, deadline, server_side=True)
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # a busy node lets many wait
-        raise ConnectionLost("the caller has given up", midway=False) from error
-    except ssl.SSLError as error:
-        raise Rejected(why_failed(error)) from error
-    caller = caller_of(channel.certificate())
-    hello = receive_text(channel, (message.MSG_CONNECT,), deadline)
-    _check_hello(hello, plane, words_max=2)
-    if caller is None:
-        raise Rejected("the certificate names no role in a cluster")
-    return caller
-
-
-def _check_hello(hello: str, plane: str, words_max: int) -> str:
-    """The third word of a hello, or "". Raises Rejected if it is meant for another daemon."""
-    words = hello.split(" ")
-    if words[0] != PROTOCOL or len(words) > words_max:
-        raise Rejected(
-            f"this node speaks {PROTOCOL}, as map-reduce {VERSION} does: another version, program "
-            "or proof"
-        )
-    if len(words) < 2 or not hmac.compare_digest(words[1], plane):
-        raise Rejected("another node answers at this address")
-    return words[2] if len(words) == 3 else ""
-
-
-# ------------------------------------------------------------------ the calling side
-
-
-def introduce(
-    channel: Channel, credentials: Credentials, address: Address, plane: str, deadline: float
-) -> str:
-    """Greet the daemon called ``plane`` at ``address``, and return its welcome.
-
-    Raises:
-        NotTrusted: one of the two ends does not accept the other's proof.
-        GreetingRefused: another daemon listens there, by its own account.
-        TimeoutError, ConnectionError, ProtocolError: as the channel does.
-    """
-    try:
-        if isinstance(credentials, Certificates):
-            _introduce_by_certificate(channel, credentials, address, plane, deadline)
-        else:
-            _introduce_by_token(channel, credentials, address, plane, deadline)
-        return _welcomed(channel, deadline)
-    except ConnectionLost as error:
-        if isinstance(error.__cause__, ssl.SSLError):
-            raise NotTrusted(f"{address}: {why_failed(error.__cause__)}") from error
-        raise
-
-
-def _introduce_by_certificate(
-    channel: Channel, certificates: Certificates, address: Address, plane: str, deadline: float
-) -> None:
-    try:
-        channel.encrypt(certificates.loaded.client, deadline, host=address.host)
-    except ssl.SSLError as error:
-        raise NotTrusted(f"{address}: {why_failed(error)}") from error
-    node = caller_of(channel.certificate())
-    if node is None or node.role is not Role.NODE:
-        raise NotTrusted(f"{address}: its certificate does not belong to a node")
-    with contextlib.suppress(ConnectionLost):  # the reason can still be received
-        send_text(channel, message.MSG_CONNECT, f"{PROTOCOL} {plane}", deadline)
-
-
-def _introduce_by_token(
-    channel: Channel, token: Token, address: Address, plane: str, deadline: float
-) -> None:
-    hello = f"{PROTOCOL} {plane} {secrets.token_hex(NONCE_CHARACTERS // 2)}"
-    send_text(channel, message.MSG_CONNECT, hello, deadline)
-    try:
-        words = _welcomed(channel, deadline).split(" ")
-    except ConnectionLost as error:
-        if error.midway:
-            raise
-        hint = "if it requires certificates, set MR_CERTS_FOLDER to the folder of yours"
-        raise ConnectionLost(f"{error} during the greeting; {hint}", midway=False) from error
-    if len(words) != 3 or words[0] != PROTOCOL or len(words[1]) != NONCE_CHARACTERS:
-        raise ProtocolError("not the greeting of a node of this version")
-    said = (hello, words[1], _daemon_end(channel.sock.getpeername()))
-    if not hmac.compare_digest(words[2], _proof(token, "daemon", said)):
-        raise NotTrusted(
-            f"{address}: it does not have this user's token: it belongs to another user, or was "
-            "started with another MAP_REDUCE_TOKEN_FILE"
-        )
-    send_text(channel, message.MSG_CONNECT, _proof(token, "caller", said), deadline)
-
-
-def _welcomed(channel: Channel, deadline: float) -> str:
-    kinds = (message.MSG_CONNECTOK, message.MSG_CONNECTFAIL)
-    frame = channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX)
-    text = read_greeting(frame.body)
-    if frame.kind == message.MSG_CONNECTFAIL:
-        advice = ""
-        if (theirs := SPOKEN.search(text)) and theirs[0] != PROTOCOL:
-            advice = (
-                f"; this is map-reduce {VERSION}, which speaks {PROTOCOL}: install one version on "
-                "all nodes and clients"
-            )
-        raise GreetingRefused(f"it refused the greeting: {text[:200]!r}{advice}")
-    return text
-
-
-# ------------------------------------------------------------------ both
-
-
-def send_text(channel: Channel, kind: int, text: str, deadline: float) -> None:
-    """Send a frame of the greeting."""
-    channel.send(kind, 0, GREETING_HEAD, text.encode(), deadline)
-
-
-def receive_text(channel: Channel, kinds: tuple[int, ...], deadline: float) -> str:
-    """Receive a frame of the greeting. Raises as the channel does."""
-    return read_greeting(channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX).body)
-
-
-def _daemon_end(name: tuple[object, ...]) -> str:
-    """A socket's address in a form that is equal at both ends."""
-    return f"{name[0]} {name[1]}"
-
-
-def _proof(token: Token, speaker: str, said: tuple[str, str, str]) -> str:
-    text = "\n".join((PROTOCOL, speaker, *said))
-    return hmac.new(token.secret, text.encode(), hashlib.sha256).hexdigest()
-
-
-# ------------------------------------------------------------------ certificates, for people
 
 
 def describe(folder: Path) -> str:

@@ -1,4 +1,38 @@
-"""Accepts the connections of a node's Pyro4 daemon, within limits."""
+"""Accept the connections of a node's Pyro4 daemon, within limits.
+
+A daemon reads from each connection only the few requests that we allow.
+``Pyro4.core.Daemon`` keeps the objects, decides which of their methods are exposed, and runs the
+loop. Here it has a single method, which takes bytes and returns bytes. Two of the daemon's methods
+read bytes from the network, and each lets a stranger choose the decoder. So ``_handshake`` and
+``handleRequest`` are overridden in :class:`NodeDaemon`, and read only the frames that
+``channel.py`` accepts. The ``Pyro.Daemon`` object, which lists all registered objects, is removed.
+
+:class:`ConnectionServer` replaces Pyro4's ``socketserver``. When its pool is full, Pyro4's thread
+server reads from new connections in its accept loop. So one silent connection stops it, and one
+reset ends it. The rules here:
+
+- The accept loop accepts, counts and starts a thread. It never reads, writes or waits for a
+  connection, and survives all errors of ``accept`` or of starting a thread.
+- Each connection has its own thread, and an error in it affects only that connection.
+- There are at most ``connections_max`` connections, ``connections_per_address_max`` from one
+  address, and ``greetings_per_address_max`` from one address that have not identified themselves
+  yet. At a limit, a new connection replaces the least important one (of the same address, if that
+  is at its limit): first those that have not greeted, then those without a request, then those in
+  the middle of sending one, then those that do not read their reply; among equals, the one that has
+  been in its stage longest. So a client that fills the server with silent, slow or idle connections
+  loses its own ones. A connection whose request is being handled is never replaced. If all are, the
+  new connection is closed unread, and its caller gets no answer.
+- A connection whose request is held is never replaced either, and does not count
+  for the limits, so waiting clients do not block others. The node limits their number.
+- A client whose connection was replaced sees it closed before any byte of a reply, and asks once
+  more over a new one, which all our messages allow.
+- Each stage has a time limit: to greet, to begin a request, to send it, to read the reply.
+
+While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
+Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
+frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
+killed node at once, because the system closes the node's sockets.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +57,13 @@ from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold
-from map_reduce.transport.channel import (
-    OBJECT_ID,
-    RESULT_HEAD,
-    Channel,
-    ConnectionLost,
-    Paces,
-    read_call,
-)
-from map_reduce.transport.credentials import (
-    Credentials,
-    Rejected,
-    let_in,
-    send_text,
-)
-from map_reduce.transport.wire import AwaitRequest, Caller, answer, hold_of
+from map_reduce.transport.channel import Channel, ConnectionLost
+from map_reduce.transport.compression import Paces
+from map_reduce.transport.credentials import Credentials
+from map_reduce.transport.frame_body import OBJECT_ID, RESULT_HEAD, read_call
+from map_reduce.transport.handshake import Rejected, let_in, send_text
+from map_reduce.transport.roles import Caller
+from map_reduce.transport.wire import AwaitRequest, answer, hold_of
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -125,8 +151,6 @@ class ConnectionServer:
         self._selector.register(listener, selectors.EVENT_READ)
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
 
-    # ---- what the daemon calls
-
     def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
         """Pyro4 calls this while it creates the daemon; the listener is already bound."""
         self._daemon = daemon
@@ -179,8 +203,6 @@ class ConnectionServer:
             self.sock.shutdown(socket.SHUT_RDWR)  # frees the port even if a fork holds the socket
         for sock in (self.sock, self._wake_receiver, self._wake_sender):
             sock.close()
-
-    # ---- the accept loop
 
     def _accept(self) -> None:
         try:
@@ -255,8 +277,6 @@ class ConnectionServer:
         self._leaving.add(least)
         return True
 
-    # ---- one connection
-
     def _serve(self, channel: ServedChannel) -> None:
         try:
             if self._daemon._handshake(channel):
@@ -273,15 +293,6 @@ class ConnectionServer:
                 channel.close()
                 self._served.pop(threading.current_thread(), None)
                 self._leaving.discard(threading.current_thread())
-
-
-# ----------------------------------------------------------------------
-# Held answers: the wait of the answering side, and the signs of life for the calling side.
-#
-# While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
-# Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
-# frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
-# killed node at once, because the system closes the node's sockets.
 
 
 def hold_s_of(request: Message) -> float:

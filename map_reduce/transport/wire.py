@@ -1,13 +1,6 @@
-"""Turn messages into bytes and back, check who may send them, and answer them.
+"""Turn messages into bytes, and the bytes of a request into the bytes of its reply.
 
-**Roles.** Before a node decodes any bytes of a caller, the caller has proved that it belongs to the
-cluster, and its role. A **client** submits jobs and reads their results; its functions run in
-worker processes. A **node** is a member of the ring: it keeps blocks and records, runs attempts,
-and other nodes trust its reports.
-
-The base of each message says which role may send it (``messages/base.py``).
-
-**Messages** are encoded as msgpack, and checked against the types of ``messages``. A request is the
+Messages are encoded as msgpack, and checked against the types of ``messages``. A request is the
 array ``[cluster_id, sender, body]``; a body or a reply is the array ``[name of its type,
 fields...]``. Decoding checks every type and length. Bytes that are not a message only ever raise
 :class:`~map_reduce.errors.ProtocolError`. Memory is allocated only for bytes that are there, not
@@ -20,117 +13,33 @@ There is a reply even if the handler fails.
 
 from __future__ import annotations
 
-import enum
-import ipaddress
 import logging
 from collections.abc import Callable
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
     MESSAGES,
-    BlockRef,
-    CancelJob,
-    CheckFunctions,
-    ClientRequest,
-    GetJob,
-    GetTasks,
     Message,
     No,
-    PutPiece,
-    ReleaseJob,
     Request,
-    SubmitJob,
-    names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.identifiers import DIGEST_BYTES, Member
+from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Handler, Hold, ToHold
+from map_reduce.transport.roles import Caller, refusal
 
 log = logging.getLogger("map_reduce.transport")
 
-
-class Role(enum.Enum):
-    """The role of a process in a cluster. Certificates contain the values."""
-
-    NODE = "node"
-    CLIENT = "client"
-
-
-WARN_DAYS = 14
-"""Nodes warn this many days before a certificate expires."""
-
-
-class Caller(NamedTuple):
-    """The proved identity of a process that sends a request.
-
-    ``hosts`` are the addresses and names at which it can be a node. None means any: within one
-    process, or among the processes of one user on one machine.
-    """
-
-    role: Role
-    name: str
-    hosts: frozenset[str] | None = None
-
-    def __str__(self) -> str:
-        return f"{self.role.value} {self.name}"
-
-    def may_be_at(self, host: str) -> bool:
-        """Whether it may claim to listen at this host."""
-        return self.hosts is None or plain_host(host) in self.hosts
-
-
-THIS_PROCESS = Caller(Role.NODE, "in this process")
-
-
-def plain_host(host: str) -> str:
-    """A host in the form in which hosts are compared."""
-    try:
-        return str(ipaddress.ip_address(host))
-    except ValueError:
-        return host.lower().rstrip(".")
-
-
-def refusal(caller: Caller, request: Request) -> str | None:
-    """Why the caller may not send this request, for people; None if it may."""
-    body, sender = request.body, request.sender
-    if caller.role is Role.NODE:
-        if sender is not None and not caller.may_be_at(sender.address.host):
-            return f"the certificate of {caller} is not for {sender.address.host}"
-        return None
-    if sender is not None:
-        return f"{caller} is not a member of the ring"
-    if not isinstance(body, ClientRequest):
-        return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
-    if isinstance(body, PutPiece):
-        return _block_refusal(body.ref)
-    if isinstance(body, SubmitJob | GetJob | GetTasks | CancelJob | ReleaseJob):
-        return (
-            None if names.is_job_id(body.job_id) else f"{body.job_id[:80]!r} is not the id of a job"
-        )
-    if isinstance(body, CheckFunctions) and not names.is_check_id(body.check_id):
-        return f"{body.check_id[:80]!r} is not the id of a check"
-    return None
-
-
-def _block_refusal(ref: BlockRef) -> str | None:
-    """Why a client may not store such a block, for people; None if it may."""
-    if not names.is_block(ref.name) or len(ref.digest) != DIGEST_BYTES:
-        return f"{ref.name[:80]!r} is not the name of a block, or its digest is invalid"
-    if names.is_made_by_workers(ref.name):
-        return f"clients cannot store {ref.name!r}"
-    return None
-
-
-# ------------------------------------------------------------------ messages as bytes
-
+Readable = TypeVar("Readable")
 
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
 """The longest encoded request or reply that is sent or read."""
+
 
 if TYPE_CHECKING:
     _AnyMessage = Message
@@ -145,8 +54,6 @@ class _Envelope(msgspec.Struct, frozen=True, array_like=True):
     sender: Member | None
     body: _AnyMessage
 
-
-Readable = TypeVar("Readable")
 
 _encoder = msgspec.msgpack.Encoder()
 

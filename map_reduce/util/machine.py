@@ -1,4 +1,4 @@
-"""What this process runs in: processors, memory, and limits.
+"""Measure the processors and the memory that this process can use.
 
 Besides the machine itself, control groups of containers, services and users set limits. A group's
 limits also hold for the groups inside it, so the lowest limit of all parents counts. Linux has two
@@ -6,25 +6,15 @@ versions of control groups, and a machine can use both at once::
 
     version 1    /sys/fs/cgroup/memory/GROUP/memory.limit_in_bytes     a tree for each controller
     version 2    /sys/fs/cgroup/GROUP/memory.max                       one tree
-
-Python's garbage collection visits all existing objects each time. During imports and unpickling,
-when many objects are made and all are kept, this takes longer than making the objects, and finds
-nothing.
 """
 
 from __future__ import annotations
 
-import fcntl
-import gc
-import itertools
 import math
 import os
-import sys
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
-from types import FrameType
 from typing import NamedTuple
 
 GROUPS = Path("/sys/fs/cgroup")
@@ -235,91 +225,3 @@ def _numbers_in(file: Path) -> list[int]:
     except OSError:
         return []
     return [int(word) for word in words] if all(word.isdigit() for word in words) else []
-
-
-# ------------------------------------------------------------------ the end of another process
-
-
-def signal_at_end(descriptor: int, number: int, whom: int) -> None:
-    """Make the kernel send a signal when the other end of a pipe or socket says something or is
-    closed, as it is when the process there ends. So it also reaches processes that cannot look.
-
-    Args:
-        whom: a process, or minus a process group. The kernel never confuses it with a later one of
-            the same number.
-    """
-    if hasattr(fcntl, "F_SETSIG"):  # else this is not Linux
-        fcntl.fcntl(descriptor, fcntl.F_SETOWN, whom)
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
-        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
-        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)
-
-
-def allow_open_files(count: int) -> None:
-    """Let this process have so many files open, or as many as the system permits it."""
-    import resource  # late: the first imports of a script delay its workers
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(OSError, ValueError):  # it then works with the present limit
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-# ------------------------------------------------------------------ garbage collection
-
-
-MANY_OBJECTS = 10_000
-"""Fewer are searched in less than a millisecond."""
-
-USES_PER_SEARCH = 100
-
-_uses = itertools.count(1)
-
-
-@contextmanager
-def not_collecting() -> Iterator[None]:
-    """Make many objects without a search for garbage among them, meanwhile and soon afterwards.
-
-    Use this for less than a second, because other threads can make garbage meanwhile.
-    """
-    collecting = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if collecting:
-            # If a program has frozen objects, they stay so.
-            if gc.get_count()[0] > MANY_OBJECTS and not gc.get_freeze_count():
-                if next(_uses) % USES_PER_SEARCH == 0:
-                    gc.collect()  # since Python puts its own search off with each use
-                gc.freeze()
-                gc.unfreeze()  # now all objects count as old, so they are not visited soon
-            gc.enable()
-
-
-_looking = threading.Lock()
-
-
-def frame_of(thread: int) -> FrameType | None:
-    """Return the current frame of a thread, by the thread's identifier.
-
-    On Python 3.11 ``sys._current_frames`` can start a garbage collection while it holds a lock of
-    the interpreter. If a finalizer then lets a thread run that needs this lock, all threads wait
-    for ever. So nothing is collected meanwhile.
-    """
-    if not sys.version.startswith("3.11."):
-        return sys._current_frames().get(thread)
-    with _looking:
-        collecting = gc.isenabled()
-        gc.disable()
-        try:
-            return sys._current_frames().get(thread)
-        finally:
-            if collecting:
-                gc.enable()
-
-
-os.register_at_fork(  # so that no child begins with a lock that nobody releases
-    before=_looking.acquire, after_in_parent=_looking.release, after_in_child=_looking.release
-)

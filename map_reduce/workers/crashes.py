@@ -17,7 +17,8 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.failures import failed_with, let_go, memory_advice, on, said, sendable
 from map_reduce.execution.faults import Fault, classify
-from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, StartAttempt, Suspect
+from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt
 
 # ------------------------------------------------------------------ attempts that did not end
 

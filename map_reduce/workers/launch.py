@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from map_reduce.util.machine import allow_open_files
+from map_reduce.util.descriptors import allow_open_files
 
 # ----------------------------------------------------------------------
 # What a worker process does not get, and how much of the machine it can use.

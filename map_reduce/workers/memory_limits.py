@@ -14,11 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
 from typing import NamedTuple, Protocol
 
-from map_reduce.util.machine import (
-    STATM,
-    MemoryRoom,
-    memory_of,
-)
+from map_reduce.util.machine import STATM, MemoryRoom, memory_of
 
 # ------------------------------------------------------------------ the limit of a process
 

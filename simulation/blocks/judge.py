@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from map_reduce.blocks.transfer import Stored
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.ring.lookup import majority
+from map_reduce.ring.placement import majority
 from simulation.judge import Violation
 
 if TYPE_CHECKING:

@@ -28,7 +28,8 @@ from map_reduce.messages import (
     WhichMissing,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.ring.lookup import lookup, majority, replica_group
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.placement import majority, replica_group
 from map_reduce.transport import Ask
 
 

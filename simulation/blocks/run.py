@@ -9,7 +9,8 @@ from map_reduce.blocks.transfer import BlockProcedure, Stored, request
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
-from map_reduce.ring.lookup import lookup, survey
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.survey import survey
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Draws, Host, in_silence
 from map_reduce.transport import Ask, Procedure, translated

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from math import sqrt
 
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import StillRing, address_of, key_of
 from simulation.figures.table import Table

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.ring.lookup import Placement
+from map_reduce.ring.placement import Placement
 from simulation.figures.still import address_of, key_of
 from simulation.figures.table import Table
 

@@ -14,7 +14,7 @@ from map_reduce.jobs.scheduling import ledger, recovery, scheduler
 from map_reduce.jobs.scheduling.tasks import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
-from map_reduce.transport import peers
+from map_reduce.transport import batching
 
 
 class JobMutant(NamedTuple):
@@ -77,7 +77,7 @@ def _forgetful(plain: Callable[..., Any]) -> Callable[..., Any]:
 def _first_only(plain: Callable[..., Any]) -> Callable[..., Any]:
     def take(self: Any) -> Any:
         batch = plain(self)
-        return batch and peers.PeerBatch(batch.peer, batch.items[:1])
+        return batch and batching.PeerBatch(batch.peer, batch.items[:1])
 
     return take
 
@@ -106,7 +106,7 @@ MUTANTS: dict[str, JobMutant] = {
         ledger.Ledger, "work", _as_at_first(ledger.Ledger.work)
     ),
     "only-the-first-of-a-batch-goes": JobMutant(
-        peers.Outbox, "take", _first_only(peers.Outbox.take)
+        batching.Outbox, "take", _first_only(batching.Outbox.take)
     ),
     "old-masters-write": JobMutant(master, "fenced", _unfenced),
     "attempts-of-no-epoch": JobMutant(

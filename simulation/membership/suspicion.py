@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from map_reduce.messages.identifiers import Member
+from map_reduce.ring.detector import Detector
 from map_reduce.ring.member import RingMember
-from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.plan import Act
 from map_reduce.testing.simulator.world import SECOND_US, Draws
 from simulation.figures.still import address_of

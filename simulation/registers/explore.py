@@ -24,7 +24,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import (
     AcceptRecord,
     Ballot,
     Config,
@@ -32,7 +33,6 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,

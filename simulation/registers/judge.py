@@ -19,7 +19,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from map_reduce.messages import Message
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,
@@ -30,7 +31,6 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Member
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Held, Record, is_quorum, members_of
 from simulation.judge import Violation

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from map_reduce.errors import Unreachable
-from map_reduce.messages.blocks import Ballot, Config, RecordState, Replica
+from map_reduce.messages.records import Ballot, Config, RecordState, Replica
 from map_reduce.records.paxos import (
     HeldAnswers,
     Proposer,

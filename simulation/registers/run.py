@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.errors import ClusterError, Refused, Undecided
-from map_reduce.messages.blocks import RecordState
+from map_reduce.messages.records import RecordState
 from map_reduce.records.health import odd
 from map_reduce.records.lease import Lease, fenced, taken_over
 from map_reduce.records.paxos import Record, RecordProcedure, Settled

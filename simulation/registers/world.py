@@ -8,15 +8,8 @@ from typing import NamedTuple, TypeVar, cast
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef, Message, No
-from map_reduce.messages.blocks import (
-    AcceptRecord,
-    Ballot,
-    Config,
-    GetReplica,
-    Replica,
-    ReplicaIs,
-)
 from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.records import AcceptRecord, Ballot, Config, GetReplica, Replica, ReplicaIs
 from map_reduce.records.paxos import (
     Acceptor,
     AskAll,

@@ -16,7 +16,7 @@ from map_reduce.blocks.store import DiskBlockStore, DiskEndedJobs, DiskRoom, Dis
 from map_reduce.errors import ConfigError
 from map_reduce.messages import BlockRef
 from map_reduce.server.node import open_records
-from map_reduce.util.fs import folder_inside, make_private
+from map_reduce.util.data_folder import folder_inside, make_private
 
 
 def test_a_folder_that_is_made_is_closed_to_others(tmp_path: Path) -> None:

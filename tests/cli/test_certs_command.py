@@ -14,9 +14,10 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
-from map_reduce.transport.authority import Pair, issue, issue_to, now
+from map_reduce.transport.authority import issue_to
+from map_reduce.transport.certificates import Pair, issue, now
 from map_reduce.transport.credentials import Certificates
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 Run = Callable[..., str]
 

@@ -8,9 +8,9 @@ from map_reduce import ServerInterface
 from map_reduce.client.submission import _Submission
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
-from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member, digest_of
-from map_reduce.ring.lookup import Placement
+from map_reduce.messages.records import Replica
+from map_reduce.ring.placement import Placement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 

@@ -9,7 +9,7 @@ from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.messages import NodeStatus, Place
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
-from map_reduce.ring.invariants import Census
+from map_reduce.ring.census import Census
 
 POD = Member(Address("map-reduce-0.map-reduce", 9000), 1)
 SHORT = Member(Address("10.0.0.5", 9000), 1)

@@ -17,7 +17,7 @@ from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
-from map_reduce.ring.invariants import Census
+from map_reduce.ring.census import Census
 from map_reduce.server import bootstrap
 from map_reduce.session import cluster
 

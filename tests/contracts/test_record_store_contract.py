@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
-from map_reduce.messages.blocks import Ballot
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Ballot
 from map_reduce.records.disk import open_records
 from map_reduce.records.paxos import Held
 from map_reduce.records.service import MemoryRecordStore

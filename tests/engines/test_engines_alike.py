@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
 from map_reduce.testing import sequential
-from map_reduce.util.fs import remove_abandoned
+from map_reduce.util.scratch import remove_abandoned
 
 WAIT_S = 100
 

@@ -19,7 +19,7 @@ from map_reduce.records.disk import ENTRIES_AT, MARK_AT, JournalHeader, encode_e
 from map_reduce.records.disk import encode_start as encode_journal_start
 from map_reduce.records.paxos import Held
 from map_reduce.transport import wire
-from map_reduce.transport.credentials import BulkPlane
+from map_reduce.transport.handshake import BulkPlane
 from map_reduce.workers.protocol import Ended, Ready, Report, framed
 
 CORPUS = Path(__file__).parent / "corpus"

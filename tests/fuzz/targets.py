@@ -20,22 +20,19 @@ from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
 from map_reduce.jobs.master.master import specification_in
 from map_reduce.messages import BlockRef, Message, No, Replica
-from map_reduce.messages.blocks import AcceptRecord, GetRecord, PrepareRecord
 from map_reduce.messages.identifiers import Address, digest_of
+from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord
 from map_reduce.records.disk import DamagedJournal, decode
 from map_reduce.records.paxos import Acceptor, Reply
 from map_reduce.server.discovery import decode_cluster_file
 from map_reduce.transport import wire
-from map_reduce.transport.channel import (
-    Channel,
-    ConnectionLost,
-    Packer,
-    read_call,
-    read_greeting,
-    read_result,
-)
-from map_reduce.transport.credentials import BulkPlane, Rejected, _check_hello, caller_of
-from map_reduce.transport.wire import THIS_PROCESS, Caller, Role, answer, refusal
+from map_reduce.transport.channel import Channel, ConnectionLost
+from map_reduce.transport.compression import Packer
+from map_reduce.transport.credentials import caller_of
+from map_reduce.transport.frame_body import read_call, read_greeting, read_result
+from map_reduce.transport.handshake import BulkPlane, Rejected, _check_hello
+from map_reduce.transport.roles import THIS_PROCESS, Caller, Role, refusal
+from map_reduce.transport.wire import answer
 from map_reduce.workers.protocol import daemon_side
 
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())

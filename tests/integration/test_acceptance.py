@@ -20,8 +20,8 @@ from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job
 from map_reduce.messages import GetNode, NodeStatus
-from map_reduce.messages.blocks import ListRecords, RecordLines, Replica
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import ListRecords, RecordLines, Replica
 from map_reduce.records.paxos import Birth
 from map_reduce.session.cluster import Access, Hearing
 

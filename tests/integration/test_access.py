@@ -24,14 +24,14 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import Submitted
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, Unreachable
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob
-from map_reduce.messages.blocks import GetReplica, ReplicaIs
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.records import GetReplica, ReplicaIs
 from map_reduce.records.paxos import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.credentials import AUTHORITIES_NAME
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 WAIT_S = 60.0
 TEXT = ["a b a", "b c", "a"]

@@ -25,7 +25,7 @@ from map_reduce.server.discovery import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.shipping import items
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 pytestmark = pytest.mark.long
 

@@ -55,7 +55,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.transport import wire
-from map_reduce.transport.peers import Peers, Post
+from map_reduce.transport.batching import Post
+from map_reduce.transport.peers import Peers
 
 ME = Member(Address("me", 1), 1)
 MASTER = Address("master", 2)

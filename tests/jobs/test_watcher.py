@@ -28,8 +28,8 @@ from map_reduce.messages import (
     Progress,
     WatchJobs,
 )
-from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Birth

@@ -20,7 +20,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import DIGEST_BYTES, Address, Member
-from map_reduce.transport.wire import Caller, Role, plain_host, refusal
+from map_reduce.transport.roles import Caller, Role, plain_host, refusal
 
 JOB = "0123456789abcdef" * 4
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())

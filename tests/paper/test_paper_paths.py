@@ -6,7 +6,7 @@ from math import log2
 
 import pytest
 
-from map_reduce.ring.member import Fingers
+from map_reduce.ring.fingers import Fingers
 from simulation.figures.paths import distribution, paths
 
 TOLERANCE = 0.25

@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from map_reduce.util.machine import MANY_OBJECTS, USES_PER_SEARCH, not_collecting
+from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_SEARCH, not_collecting
 
 
 class Knot:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from map_reduce.messages import Message
-from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Replica
 from map_reduce.records.paxos import Acceptor, AskAll, BackOff, Birth, Persist, Proposer, Reply
 from map_reduce.transport.peers import perform
 

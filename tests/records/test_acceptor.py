@@ -4,7 +4,7 @@ import pytest
 from register_cluster import member, replica
 
 from map_reduce.messages import No, Ping
-from map_reduce.messages.blocks import (
+from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,

@@ -2,7 +2,7 @@
 
 from register_cluster import Cluster, proposer, replica
 
-from map_reduce.messages.blocks import NO_BALLOT, Ballot, RecordState
+from map_reduce.messages.records import NO_BALLOT, Ballot, RecordState
 from map_reduce.records import repair
 from map_reduce.records.paxos import Held, Record
 from map_reduce.records.repair import Burials, Care, Fellows, forgettable

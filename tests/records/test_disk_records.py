@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ConfigError
-from map_reduce.messages.blocks import Ballot, RecordState, Replica
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Ballot, RecordState, Replica
 from map_reduce.records import disk as disk_records
 from map_reduce.records.disk import (
     ENTRIES_AT,

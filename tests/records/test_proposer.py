@@ -5,7 +5,7 @@ from register_cluster import Cluster, proposer, replica
 
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import No
-from map_reduce.messages.blocks import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
+from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
 from map_reduce.records.paxos import Acceptor, Settled
 from simulation.registers.mutants import MerelySeen
 

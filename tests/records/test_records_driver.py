@@ -11,8 +11,8 @@ from record_ring import RecordRing
 from transport_in_memory import MemoryTransport
 
 from map_reduce.errors import Refused, Undecided, Unreachable
-from map_reduce.messages.blocks import AcceptRecord, GetRecord, Replica
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.records import AcceptRecord, GetRecord, Replica
 from map_reduce.records.paxos import Birth, Held
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Records
 from map_reduce.transport.peers import Peers

@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import (
     NO_BALLOT,
     Ballot,
     ListRecords,
@@ -15,7 +16,6 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records import health as health_module
 from map_reduce.records.health import answer_list, records_health
 from map_reduce.records.paxos import Held

@@ -6,7 +6,7 @@ import pytest
 from register_cluster import member, replica
 
 from map_reduce.messages import MESSAGES, Request
-from map_reduce.messages.blocks import (
+from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.member import REMEMBERED_MAX, Acquaintances
+from map_reduce.ring.acquaintances import REMEMBERED_MAX, Acquaintances
 
 VIEW_MAX = 64
 ME = Member(Address("me", 1), 1)

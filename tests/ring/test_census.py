@@ -3,7 +3,8 @@ from __future__ import annotations
 from small_ring import SmallRing, settled
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.invariants import broken, census, flaws
+from map_reduce.ring.census import census
+from map_reduce.ring.invariants import broken, flaws
 from map_reduce.transport.peers import perform
 from simulation.world import in_ring_order
 

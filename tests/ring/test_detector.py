@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.view import Detector
+from map_reduce.ring.detector import Detector
 
 PEER = Member(Address("peer", 1), 5)
 LATER = Member(Address("peer", 1), 6)

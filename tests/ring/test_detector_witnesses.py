@@ -6,7 +6,7 @@ import pytest
 
 from map_reduce.messages import Account
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.view import Detector
+from map_reduce.ring.detector import Detector
 
 PEER, *OTHERS = (Member(Address("peer", port), 5) for port in range(1, 9))
 

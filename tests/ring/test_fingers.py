@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance
-from map_reduce.ring.member import Fingers
+from map_reduce.ring.fingers import Fingers
 
 CROWD = [Member(Address("peer", port), 1) for port in range(64)]
 

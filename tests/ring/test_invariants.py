@@ -7,13 +7,7 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import Address, Member, between
-from map_reduce.ring.invariants import (
-    RingStates,
-    broken,
-    flaws,
-    principals,
-    ring_of,
-)
+from map_reduce.ring.invariants import RingStates, broken, flaws, principals, ring_of
 from simulation.judge import lost_principals, unfounded
 from simulation.world import in_ring_order
 

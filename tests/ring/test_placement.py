@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.ring.lookup import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, Placement
 
 
 def members(count):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from map_reduce.blocks.service import Placing
 from map_reduce.messages import AttemptId, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.lookup import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, Placement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.member import goes_round, truncated
+from map_reduce.ring.successors import goes_round, truncated
 from simulation.world import in_ring_order
 
 MEMBERS = [Member(address, 1) for address in in_ring_order(8)]

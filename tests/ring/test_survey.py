@@ -5,7 +5,8 @@ from small_ring import SmallRing, settled
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.lookup import majority, replica_group, survey
+from map_reduce.ring.placement import majority, replica_group
+from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import perform
 from simulation.world import in_ring_order
 

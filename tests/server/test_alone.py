@@ -31,8 +31,8 @@ from map_reduce.messages.identifiers import Address, Member, digest_of, identifi
 from map_reduce.server.clustered import ring_of
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.standalone import LoneRepair, LoneRing, LoneTransport
+from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import MonotonicClock
 
 ME = Member(Address("embedded", 1), 7)
 JOB = f"{3:064x}"

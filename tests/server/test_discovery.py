@@ -19,7 +19,7 @@ from map_reduce.server.discovery import (
     remove_cluster_file,
     write_cluster_file,
 )
-from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.user_folders import cluster_file_path
 
 CONTENT = ClusterFile("abc", ("127.0.0.1:9000", "127.0.0.1:9001"), 123)
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from map_reduce.util import fs
-from map_reduce.util.fs import PREFIX, Scratch
+from map_reduce.util.scratch import PREFIX, Scratch
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def test_a_living_nodes_folder_is_left_alone(temporary):
 
 def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
     code = (
-        "import os, signal; from map_reduce.util.fs import Scratch;"
+        "import os, signal; from map_reduce.util.scratch import Scratch;"
         "Scratch().folder('blocks'); os.kill(os.getpid(), signal.SIGKILL)"
     )
     environ = {"TMPDIR": str(temporary), "PYTHONPATH": ":".join(sys.path)}

@@ -36,7 +36,7 @@ from map_reduce.server.status_file import (
     command_here,
     look,
 )
-from map_reduce.util.environment import scripts_folder
+from map_reduce.util.user_folders import scripts_folder
 
 JOB = "0" * 64
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.messages.identifiers import Address, Identifier
+from map_reduce.ring.fingers import Fingers
 from map_reduce.ring.invariants import flaws
-from map_reduce.ring.member import Fingers
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.plan import Settings, draw_plan

@@ -14,8 +14,8 @@ from map_reduce.records.paxos import Birth, Record
 from map_reduce.records.repair import RecordCare
 from map_reduce.records.service import MemoryRecordStore, OwnReplica, Records, RecordStore
 from map_reduce.records.steps import grant
+from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import MonotonicClock
 
 GONE_AFTER_S = 30.0
 STEP_S = 3.0

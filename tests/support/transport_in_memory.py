@@ -18,8 +18,9 @@ from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreach
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import Handler, ToHold, wire
+from map_reduce.transport.roles import THIS_PROCESS
 from map_reduce.transport.threads import Threads
-from map_reduce.transport.wire import THIS_PROCESS, answer, hold_of
+from map_reduce.transport.wire import answer, hold_of
 
 EMBEDDED = Address("embedded", 0)
 """An address to listen on, at the next free port."""

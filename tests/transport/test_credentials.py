@@ -18,7 +18,7 @@ from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST, Impostor, Tran
 from map_reduce.errors import ConfigError, NotTrusted, Unreachable
 from map_reduce.messages import Done, Message, No, Notify, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.authority import issue, new_authority
+from map_reduce.transport.certificates import issue, new_authority
 from map_reduce.transport.credentials import (
     AUTHORITIES_NAME,
     KEY_NAME,
@@ -28,7 +28,7 @@ from map_reduce.transport.credentials import (
     load,
 )
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 ANYWHERE = Address("127.0.0.1", 0)
 Serve = Callable[..., Address]
@@ -171,12 +171,12 @@ def test_a_client_listens_nowhere(client: PyroTransport) -> None:
 def test_names_are_listened_on_and_called(
     transport: Transports, tmp_path: Path, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from map_reduce.transport import threads
+    from map_reduce.transport import resolver
 
     def look_up(host: str) -> tuple[str, ...]:
         return {"node1.test": ("127.0.0.1",)}[host]
 
-    monkeypatch.setattr(threads, "ask_the_system", look_up)
+    monkeypatch.setattr(resolver, "ask_the_system", look_up)
     caller = transport(Certificates(tmp_path / "bob"))
     server = transport(Certificates(make_folder(tmp_path / "n1", hosts=["node1.test"])))
     address = server.listen(Address("node1.test", 0))

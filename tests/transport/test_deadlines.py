@@ -8,7 +8,7 @@ import pytest
 
 from map_reduce.jobs.master.context import Leases
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
-from map_reduce.transport.peers import ALLOWANCE_S_MAX, AnswerTimes, Lateness
+from map_reduce.transport.deadlines import ALLOWANCE_S_MAX, AnswerTimes, Lateness
 
 TIMEOUT_S = 0.5
 LEASE_S = 1.5

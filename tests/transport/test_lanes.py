@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.threads import Lanes
+from map_reduce.transport.lanes import Lanes
 
 A, B, C = (Address(name, 1) for name in "abc")
 WAIT_S = 30

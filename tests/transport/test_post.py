@@ -26,7 +26,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import wire
-from map_reduce.transport.peers import ITEMS_MAX, SENDERS_MAX, Peers, Post, answer_each
+from map_reduce.transport.batching import ITEMS_MAX, SENDERS_MAX, Post, answer_each
+from map_reduce.transport.peers import Peers
 
 ME = Member(Address("me", 1), 1)
 NODE, OTHER = Member(Address("node", 2), 1), Member(Address("other", 3), 1)

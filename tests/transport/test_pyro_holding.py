@@ -36,7 +36,8 @@ from map_reduce.transport import pyro as pyro_holding
 from map_reduce.transport import pyro as pyro_pool
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Frame
-from map_reduce.transport.pyro import Connection, PyroTransport
+from map_reduce.transport.connection_pool import Connection
+from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import ConnectionLimits
 
 LONG_S = 3600.0

@@ -19,15 +19,14 @@ from pyro_by_hand import INVOKE, RESULT, Hand
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import BlockRef, GetPiece, Message, Piece, PieceStored, PutPiece, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import channel as pyro_channel
 from map_reduce.transport import channel as pyro_packing
-from map_reduce.transport.channel import (
-    BODY_BYTES_MAX,
+from map_reduce.transport import compression
+from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
+from map_reduce.transport.compression import (
     FASTEST_S_PER_BYTE,
     PACED_BYTES_MIN,
     SKIPPED_MAX,
     UNMEASURED_BYTES_MAX,
-    Channel,
     LinkSpeed,
     Paces,
     Packer,
@@ -102,8 +101,8 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
     """Such frames are too short to tell anything of the network."""
-    s_per_byte, told = SLOW_S_PER_BYTE, pyro_packing.Reading(0, 0.0)
-    monkeypatch.setattr(pyro_packing, "read_gauge", lambda sock: told)
+    s_per_byte, told = SLOW_S_PER_BYTE, compression.Reading(0, 0.0)
+    monkeypatch.setattr(compression, "read_gauge", lambda sock: told)
     packer = Packer(LinkSpeed("somewhere", Sharing()))
 
     def deflated() -> bool:
@@ -111,7 +110,7 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
         packed = packer.pack(cast(socket.socket, None), b"", bytes(size_bytes))
         length = size_bytes if packed is None else len(packed)
         assert packed is None or length < PACED_BYTES_MIN
-        told = pyro_packing.Reading(told.acked_bytes + length, told.network_s + length * s_per_byte)
+        told = compression.Reading(told.acked_bytes + length, told.network_s + length * s_per_byte)
         return packed is not None
 
     while not deflated():
@@ -359,7 +358,7 @@ def inflated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         lengths.append(len(packed))
         return unpack(packed, size_bytes_max)
 
-    monkeypatch.setattr(pyro_channel, "unpack", counting)
+    monkeypatch.setattr(compression, "unpack", counting)
     return lengths
 
 

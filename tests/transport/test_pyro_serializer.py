@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ProtocolError
-from map_reduce.transport.channel import (
+from map_reduce.transport.frame_body import (
     GREETING_HEAD,
     RESULT_HEAD,
     call_head,

@@ -18,10 +18,11 @@ from certificate_folders import make_folder
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.credentials import BulkPlane, Certificates
+from map_reduce.transport.credentials import Certificates
+from map_reduce.transport.handshake import BulkPlane
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import ConnectionLimits
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 PATIENCE_S = 30.0
 ANYWHERE = Address("127.0.0.1", 0)

@@ -9,7 +9,7 @@ from types import FrameType
 
 import pytest
 
-from map_reduce.transport.peers import Undisturbed
+from map_reduce.util.signals import Undisturbed
 
 
 @pytest.fixture(autouse=True)

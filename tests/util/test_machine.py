@@ -127,7 +127,7 @@ def test_a_group_that_tells_only_its_limit_is_not_watched(groups: Groups) -> Non
 
 LOOKS_AMONG_THREADS = """
 import gc, sys, threading, time
-from map_reduce.util.machine import frame_of
+from map_reduce.util.gc_pause import frame_of
 
 looks = False
 

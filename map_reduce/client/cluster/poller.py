@@ -29,7 +29,7 @@ from map_reduce.messages import (
     ReleaseJob,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.items import unpickle
 

@@ -21,9 +21,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.records.health import RecordsHealth, records_health
+from map_reduce.ring.census import Census, census
 from map_reduce.ring.invariants import (
-    Census,
-    census,
     disordered_lists,
     flaws,
     not_one_ring,

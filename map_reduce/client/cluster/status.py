@@ -28,7 +28,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.discovery import find_cluster, remove_cluster_file
 from map_reduce.session.cluster import Access, connect_found
-from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.user_folders import cluster_file_path
 
 STOP_S_MAX = 30.0
 """Nodes that store data first hand over as much as they can."""

@@ -56,7 +56,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, command_here, look
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, scripts_folder, state_folder
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, scripts_folder, state_folder
 
 # ------------------------------------------------------------------ what the page shows
 

@@ -52,8 +52,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, history_folder
 from map_reduce.util.redaction import redact_links
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, history_folder
 
 # ------------------------------------------------------------------ running and ended jobs
 

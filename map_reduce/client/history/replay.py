@@ -25,9 +25,9 @@ from map_reduce.messages import (
 from map_reduce.pickling import HERE
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
-from map_reduce.util.environment import state_folder
-from map_reduce.util.fs import make_private
+from map_reduce.util.data_folder import make_private
 from map_reduce.util.redaction import mask_arguments
+from map_reduce.util.user_folders import state_folder
 
 JOBS_MAX = 50
 """Jobs whose functions are kept."""

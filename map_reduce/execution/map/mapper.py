@@ -72,7 +72,7 @@ from map_reduce.execution.shuffle.memory import Pace
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.spill import HeldPairs, Spiller, never
 from map_reduce.execution.work_stealing import Remainder
-from map_reduce.messages.work import Split
+from map_reduce.messages.splits import Split
 from map_reduce.util.native import compiled
 
 CO_GENERATOR = 0x20  # as in ``inspect``, which takes long to import

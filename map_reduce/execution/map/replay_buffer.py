@@ -9,9 +9,7 @@ from typing import Any
 
 from map_reduce.counters import PerTask
 from map_reduce.execution.functions import LoadedFunctions, Ones
-from map_reduce.messages.work import (
-    HEAVY_S,
-)
+from map_reduce.messages.work import HEAVY_S
 
 # ------------------------------------------------------------------ pairs that are remembered
 

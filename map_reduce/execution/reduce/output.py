@@ -22,7 +22,8 @@ from map_reduce.execution.shuffle.serialization import (
     read_iterator,
 )
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
-from map_reduce.messages.work import BlockRef, OutputPart
+from map_reduce.messages.splits import BlockRef
+from map_reduce.messages.work import OutputPart
 from map_reduce.util.native import compiled
 from map_reduce.writers.text import line_of, packer
 from map_reduce.writers.values import encoded as bytes_of_lines

@@ -58,12 +58,7 @@ import sys
 from collections.abc import Callable
 from typing import Protocol
 
-from map_reduce.util.machine import (
-    STATM,
-    machine_is_short,
-    memory_bytes,
-    pages_of,
-)
+from map_reduce.util.machine import STATM, machine_is_short, memory_bytes, pages_of
 from map_reduce.util.native import bytes_of_tables
 
 STEP_SHARE = 8

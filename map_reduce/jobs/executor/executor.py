@@ -103,9 +103,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.ring.lookup import CHOICES
+from map_reduce.ring.placement import CHOICES
 from map_reduce.transport import Clock
-from map_reduce.transport.peers import AnswerHeard, answer_each
+from map_reduce.transport.batching import AnswerHeard, answer_each
 from map_reduce.util.lazy import Log
 from map_reduce.workers.protocol import Assignment, Made, WorkerPool
 
@@ -136,7 +136,7 @@ def is_inline(outcome: ReduceOutput) -> bool:
 
 
 class ReportPost(Protocol):
-    """Sends reports in batches, as :class:`~map_reduce.transport.peers.Post` does."""
+    """Sends reports in batches, as :class:`~map_reduce.transport.batching.Post` does."""
 
     def put(
         self, peer: Address, key: Hashable, item: AttemptReport, heard: AnswerHeard

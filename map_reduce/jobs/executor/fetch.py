@@ -60,9 +60,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.transport.lanes import LaneCall, Lanes
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import LaneCall, Lanes
-from map_reduce.util.fs import remove
+from map_reduce.util.scratch import remove
 
 # ------------------------------------------------------------------ fetching
 

@@ -30,9 +30,11 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 from map_reduce.records.steps import FindOwners
-from map_reduce.ring.lookup import replica_group, survey
+from map_reduce.ring.placement import replica_group
+from map_reduce.ring.survey import survey
 from map_reduce.transport import Clock
-from map_reduce.transport.peers import AnswerHeard, Peers, perform
+from map_reduce.transport.batching import AnswerHeard
+from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.threads import run_guarded
 from map_reduce.util.lazy import Log
 
@@ -156,7 +158,7 @@ class Self(Protocol):
 
 
 class OrderPost(Protocol):
-    """Sends orders in batches, as :class:`~map_reduce.transport.peers.Post` does."""
+    """Sends orders in batches, as :class:`~map_reduce.transport.batching.Post` does."""
 
     def put(self, peer: Address, key: Hashable, item: Order, heard: AnswerHeard) -> None: ...
 

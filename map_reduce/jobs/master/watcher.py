@@ -39,8 +39,8 @@ from map_reduce.messages import (
     WatchJobs,
     names,
 )
-from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
+from map_reduce.messages.records import RecordState
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease, remarked
 from map_reduce.records.paxos import Birth, Record

@@ -72,7 +72,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.work import DOUBTFUL_MAX, furthest
+from map_reduce.messages.tally import DOUBTFUL_MAX, furthest
 
 KNOWN_BAD_MAX = 100
 """How many input records of one task can end attempts. Each costs an attempt."""

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
-from map_reduce.messages.work import Storage
+from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import remote, table_folders
 from map_reduce.readers.storage.content_encoding import decoded
 from map_reduce.readers.storage.patterns import PathPattern, without_temporary

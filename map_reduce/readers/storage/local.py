@@ -14,7 +14,7 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.util.redaction import redact_argument
 
 ENDING_BYTES = 256

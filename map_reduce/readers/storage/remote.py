@@ -41,7 +41,7 @@ from map_reduce.errors import (
     InputUnreadableError,
     shortened,
 )
-from map_reduce.messages.work import FileText, Rows, Storage, TextFormat
+from map_reduce.messages.splits import FileText, Rows, Storage, TextFormat
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.storage import s3
 from map_reduce.readers.storage.content_encoding import decoded, encodings_of, needs_decoding

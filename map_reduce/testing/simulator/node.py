@@ -106,7 +106,9 @@ from map_reduce.messages import (
     names,
     records_of,
 )
-from map_reduce.messages.blocks import (
+from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.local_files import LocalInput, LocalSource
+from map_reduce.messages.records import (
     GetRecord,
     GetReplica,
     RecordHeld,
@@ -114,8 +116,6 @@ from map_reduce.messages.blocks import (
     Replica,
     ReplicaIs,
 )
-from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import (
@@ -154,7 +154,7 @@ from map_reduce.testing.simulator.world import (
     in_silence,
 )
 from map_reduce.transport import Ask, refusal, translated
-from map_reduce.transport.peers import AnswerHeard, Outbox
+from map_reduce.transport.batching import AnswerHeard, Outbox
 from map_reduce.workers.protocol import Assignment, Made, matches
 
 T = TypeVar("T")

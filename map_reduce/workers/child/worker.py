@@ -41,11 +41,11 @@ from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
 from map_reduce.execution.work_stealing import LOOK_AFTER_S
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import (
     AttemptId,
     Failed,
     Functions,
-    InlineItems,
     MapOutput,
     Outcome,
     ReduceOutput,
@@ -55,7 +55,9 @@ from map_reduce.messages.work import (
     WholeWork,
 )
 from map_reduce.pickling import HERE, arrival
-from map_reduce.util.machine import frame_of, machine_is_busy, signal_at_end
+from map_reduce.util.descriptors import signal_at_end
+from map_reduce.util.gc_pause import frame_of
+from map_reduce.util.machine import machine_is_busy
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker

@@ -9,7 +9,7 @@ from collections import deque
 from pathlib import Path
 
 from map_reduce.errors import ProtocolError
-from map_reduce.util.fs import remove, unnamed_file
+from map_reduce.util.scratch import remove, unnamed_file
 from map_reduce.workers.capture import OutputReader, stdout_in
 from map_reduce.workers.launch import (
     exit_in_words,

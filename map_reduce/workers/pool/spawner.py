@@ -51,8 +51,9 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.util.descriptors import signal_at_end
 from map_reduce.util.lazy import Log
-from map_reduce.util.machine import MemoryRoom, memory_of, signal_at_end
+from map_reduce.util.machine import MemoryRoom, memory_of
 from map_reduce.workers.interpreter import HAS_TEMPLATES, Beginning, inherited, start_interpreter
 from map_reduce.workers.launch import (
     BORN,

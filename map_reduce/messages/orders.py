@@ -1,0 +1,155 @@
+"""Messages between the master of a job and the nodes that run its attempts.
+
+The master sends *orders*, and the nodes send *reports*.
+"""
+
+import msgspec
+
+from map_reduce.messages.base import (
+    Busy,
+    Count,
+    Done,
+    No,
+    NodeRequest,
+    Response,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.jobs import JobOver, NoJob
+from map_reduce.messages.work import (
+    AttemptId,
+    Outcome,
+    Rest,
+    Running,
+    StartAttempt,
+)
+
+
+class Queued(Response, frozen=True):
+    """The order was accepted, and waits: attempts of other jobs use all the node's slots."""
+
+
+Answer = Done | Queued | Busy | No | JobOver | NoJob
+"""The answer to an order or a report."""
+
+
+class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Stop the attempt if it runs; it is not reported. -> Done, No
+
+    ``epoch`` is the master's.
+    """
+
+    attempt: AttemptId
+    epoch: int
+
+
+Order = StartAttempt | StopAttempt
+
+
+class OrderAttempts(NodeRequest, frozen=True):
+    """Orders from the masters on one node to another node, carried out in order. -> Answers"""
+
+    orders: tuple[Order, ...]
+
+
+class Answers(Response, frozen=True):
+    """The answers to the orders or reports of a request, in order."""
+
+    answers: tuple[Answer, ...]
+
+
+class OutputKey(msgspec.Struct, frozen=True, array_like=True):
+    """A map output of a job, identified by the attempt that made it."""
+
+    task: int
+    number: int
+    epoch: int
+    first: int = 0
+
+
+class AdoptJob(NodeRequest, frozen=True):
+    """The sender is the job's new master: continue its attempts, and report to the sender.
+    -> JobAdopted, No
+
+    ``committed_maps`` and ``committed_finals`` have a bit for each completed task; the lowest bit
+    of the first byte is task 0's. ``committed_parts`` are the completed map tasks that do not begin
+    with their split: its number, and that of their first record. ``outputs`` are the map outputs
+    that count and should be at the receiving node.
+    """
+
+    job_id: str
+    epoch: int
+    master: Address
+    committed_maps: bytes
+    committed_finals: bytes
+    outputs: tuple[OutputKey, ...]
+    committed_parts: tuple[tuple[int, int], ...] = ()
+
+
+class JobAdopted(Response, frozen=True):
+    """``attempts`` run here, or have ended and are reported again; ``lost`` are the ``outputs``
+    that are missing here. ``ends`` has, for each attempt, the record before which it ends, or None
+    for the end of its split; it is empty if all are None."""
+
+    attempts: tuple[AttemptId, ...]
+    lost: tuple[OutputKey, ...]
+    ends: tuple[Count | None, ...] = ()
+
+
+class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """From the node that ran the attempt to the job's master. -> Done, JobOver, NoJob, Busy"""
+
+    attempt: AttemptId
+    epoch: int
+    node: Member
+    outcome: Outcome
+
+
+class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """To the job's master: this attempt will not map the ``rest``. -> as AttemptEnded
+
+    The attempt's output says this, too. This report is earlier, so that others can start.
+    """
+
+    attempt: AttemptId
+    epoch: int
+    node: Member
+    rest: Rest
+
+
+class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """From a node that was busy when the job's master had work for it. -> as AttemptEnded"""
+
+    job_id: str
+    node: Member
+
+
+AttemptReport = AttemptEnded | GivenBack | RoomAgain
+
+
+class ReportAttempts(NodeRequest, frozen=True):
+    """Reports from one node to the masters on another. -> Answers"""
+
+    reports: tuple[AttemptReport, ...]
+
+
+class AttemptsRunning(NodeRequest, frozen=True):
+    """A node's sign of life to a job's master, with its attempts' progress.
+    -> Done, JobOver, NoJob
+    """
+
+    job_id: str
+    node: Member
+    running: tuple[Running, ...]
+
+
+class EndJob(NodeRequest, frozen=True):
+    """To every node: stop the job's attempts, delete its map outputs. -> Done
+
+    It has no epoch, because it is sent only after the job's record says that the job has ended, or
+    that no client needs it. ``blocks``: delete everything stored for the job, its records too.
+    ``past``: the PastJob that remains; b"" if it was sent earlier.
+    """
+
+    job_id: str
+    blocks: bool
+    past: bytes = b""

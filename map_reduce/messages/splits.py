@@ -1,0 +1,248 @@
+"""Descriptions of splits, the inputs of map tasks.
+
+They are stored in job specifications, so their names and the order of their fields are a format.
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import takewhile
+
+import msgspec
+
+from map_reduce.messages.base import Count
+
+
+class BlockRef(msgspec.Struct, frozen=True, array_like=True):
+    """A block's name, its length and the digest of its bytes (``messages/identifiers.py``)."""
+
+    name: str
+    size_bytes: Count
+    digest: bytes
+
+
+class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """A few items inside the job's specification.
+
+    ``data`` is a pickled list of items (``keyed`` false: keys are first_index, first_index + 1, …)
+    or of (key, value). ``picked``: they are from all parts of the input, as (key, value, file,
+    number), with their origin (``counters.py``).
+    """
+
+    data: bytes
+    count: int
+    first_index: int
+    keyed: bool
+    picked: bool = False
+
+    def in_block(self, ref: BlockRef, *, lasting: bool = False) -> "BlockItems":
+        """The same items with ``data`` in that block."""
+        rest = {name: getattr(self, name) for name in self.__struct_fields__ if name != "data"}
+        return BlockItems(ref=ref, lasting=lasting, **rest)
+
+
+class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Like InlineItems, but the pickled list is in a block of the ring.
+
+    ``lasting``: the block outlives the job, and other jobs read it, too.
+    """
+
+    ref: BlockRef
+    count: int
+    first_index: int
+    keyed: bool
+    lasting: bool = False
+    picked: bool = False
+
+
+class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """(key, result) pairs that other jobs have made: pickled ([keys], [values]), one after another,
+    inline or in a block of another job."""
+
+    inline: bytes
+    ref: BlockRef | None
+    count: int
+
+
+class Rows(msgspec.Struct, frozen=True, array_like=True):
+    """The records of a text: its lines, or the values in them."""
+
+    kind: str = ""  # a name in ``readers/lines.py``
+    separator: str = ""  # of CSV, such as ";" or ", "; "" until it is read from the first row
+    columns: tuple[str, ...] = ()  # of CSV: () until the first row has named them; of tables: some
+    named: bool = True  # rows are dicts; otherwise lists
+    skip: int = 0  # lines above the first row
+    begin: str = ""  # a pattern for the first lines of records
+    escape: str = ""  # of CSV: the character before quotes within quoted fields
+    quoted: bool = True  # whether quotes of CSV enclose fields
+    texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
+    header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
+
+
+class TextFormat(msgspec.Struct, frozen=True, array_like=True):
+    """The rules that turn a file's bytes into records, for all code in ``map_reduce/inputs``.
+
+    For a whole file, they are the user's choices, and the file's first bytes determine the rest.
+    For a part, they are complete.
+    """
+
+    encoding: str = "utf-8"
+    errors: str = "strict"
+    compression: str = ""  # for older jobs; the file's first bytes show it
+    line_end: str = "\n"  # or "\r"
+    rows: Rows = Rows()
+
+
+class Storage(msgspec.Struct, frozen=True, array_like=True):
+    """Access to a file at an address. It can contain credentials, so it is not shown."""
+
+    address: str = ""  # if the split's path leaves out its secret parts
+    options: str = ""  # for its file system, as JSON
+
+    def __repr__(self) -> str:
+        return "Storage(…)"
+
+
+class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Lines of a file that the node opens itself: its bytes start … end, cut at line ends.
+
+    The fields from ``file_size`` on describe the file at submission, to detect changes; the file
+    may have grown.
+
+    A compressed file can be one split, with start 0 and end = file_size. Or it has several, which
+    are parts of its decompressed text. Each has the lines that begin from ``text_start`` on and
+    before ``text_end``, and its start and end give its share of the file.
+    """
+
+    path: str  # absolute, or an address
+    start: int
+    end: int
+    first_line: int  # the number, from 0, of the line at start
+    file_size: int
+    file_mtime_ns: int
+    format: TextFormat
+    ending: int = 0  # a checksum of the inode and the last bytes, or the ETag; 0 if unknown
+    storage: Storage = Storage()
+    text_start: int = 0
+    text_end: int = 0  # 0: the end of the text
+    is_numbered: bool = True  # False: the lines before it are not counted, and first_line is 0
+
+    @property
+    def is_of_packed(self) -> bool:
+        """Whether it is a part of a compressed file."""
+        return self.text_start > 0 or self.text_end > 0
+
+
+class SmallFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file of FileTexts. The fields from ``size`` on are like FileText's."""
+
+    name: str  # its path after the prefix
+    size: int
+    mtime_ns: int
+    compression: str = ""  # as TextFormat's
+    ending: int = 0
+
+
+class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Lines of several files that the node opens itself: all of each, one file after another.
+
+    Their common parts are stored once, so that a job can have a great many of them.
+    """
+
+    prefix: str  # the beginning of all paths
+    encoding: str  # this and ``errors`` are for jobs of version 0.1, which have no ``common``
+    errors: str
+    files: tuple[SmallFile, ...]
+    common: FileText | None = None  # the fields that are equal in all of them
+
+    @classmethod
+    def of(cls, texts: Sequence[FileText]) -> "FileTexts":
+        """A split of whole files, which all have one format and storage."""
+        first, last = min(text.path for text in texts), max(text.path for text in texts)
+        alike = takewhile(lambda letters: letters[0] == letters[1], zip(first, last, strict=False))
+        prefix = first[: len(list(alike))]
+        files = (
+            SmallFile(
+                text.path[len(prefix) :],
+                text.file_size,
+                text.file_mtime_ns,
+                ending=text.ending,
+            )
+            for text in texts
+        )
+        return cls(prefix, "", "", tuple(files), _of_file(texts[0], "", SmallFile("", 0, 0)))
+
+    def texts(self) -> Iterator[FileText]:
+        """Each file as its own split."""
+        common = self.common
+        if common is None:
+            common = FileText("", 0, 0, 0, 0, 0, TextFormat(self.encoding, self.errors))
+        for file in self.files:
+            yield _of_file(common, self.prefix + file.name, file)
+
+
+def _of_file(text: FileText, path: str, file: SmallFile) -> FileText:
+    """The split of another whole file of the same kind."""
+    return msgspec.structs.replace(
+        text,
+        path=path,
+        end=file.size,
+        file_size=file.size,
+        file_mtime_ns=file.mtime_ns,
+        ending=file.ending,
+    )
+
+
+class BlockText(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Like FileText, with the (decompressed) bytes in a block. ``path`` is only for messages."""
+
+    ref: BlockRef
+    path: str
+    start: int  # the position of the block's first byte in the decompressed file
+    first_line: int
+    format: TextFormat
+    lasting: bool = False  # as in BlockItems
+
+
+class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file that could not be read when its job was submitted."""
+
+    path: str  # for messages
+    error: str
+
+
+class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Unreadable files of a job that can leave out bad records: each counts as one record."""
+
+    files: tuple[UnreadFile, ...]
+
+
+Split = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
+
+
+def block_of(split: Split) -> BlockRef | None:
+    """The block that contains a split; None if the split is inline or in files."""
+    return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
+
+
+def records_of(split: Split) -> int | None:
+    """The number of records in a split; None if unknown, for example for text."""
+    return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
+
+
+def path_of(split: Split) -> str:
+    """The file that a node must open for the split, or the first of several; "" if none."""
+    if isinstance(split, FileTexts):
+        return split.prefix + split.files[0].name if split.files else split.prefix
+    return split.path if isinstance(split, FileText) else ""
+
+
+def size_bytes_of(split: Split) -> int:
+    """The size of a split's data."""
+    if isinstance(split, FileText):
+        return split.end - split.start
+    if isinstance(split, FileTexts):
+        return sum(file.size for file in split.files)
+    if isinstance(split, UnreadFiles):
+        return 0
+    if (block := block_of(split)) is not None:
+        return block.size_bytes
+    return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]

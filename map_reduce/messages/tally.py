@@ -1,0 +1,84 @@
+"""The tally: what an attempt reports about the user's code, such as counters and skipped records."""
+
+import msgspec
+
+COUNTERS_MAX = 100
+"""Most counters of a job."""
+
+COUNT_MAX = 1 << 62
+"""Largest absolute value of a counter; it fits into a message with a margin."""
+
+STACKS_MAX = 200
+"""Most stacks of a profile: those that took the most time."""
+
+BAD_RECORDS_KEPT_MAX = 100
+"""Records left out that an attempt or a job keeps for inspection; all are counted."""
+
+DOUBTFUL_MAX = 200_000
+"""Most doubtful records of a task: their identifiers must fit into a message."""
+
+
+class BadRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A record, or a key of a reduce, that was left out. Long texts are cut.
+
+    ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
+    unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
+    long; only the user's own programs open it.
+    """
+
+    where: str
+    record: str
+    error: str
+    call: bytes = b""
+
+
+class Suspect(msgspec.Struct, frozen=True, array_like=True):
+    """The record ("map") or key ("reduce") of a task at which an attempt failed.
+
+    ``position`` is the same in every attempt at the task: the number of the line or item, or the
+    key's hash. ``cause`` is a word for the error; "" if the error can pass, such as a lost
+    connection. ``sure``: a second failure is not needed as proof.
+    """
+
+    phase: str
+    position: int
+    bad: BadRecord
+    cause: str = ""
+    sure: bool = False
+
+
+def furthest(*suspects: Suspect) -> Suspect:
+    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
+    are not bad, since a node got past them. Keys have no order, so the first one counts."""
+    keys = [suspect for suspect in suspects if suspect.phase != "map"]
+    return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)
+
+
+class Skipping(msgspec.Struct, frozen=True, array_like=True):
+    """For an attempt of a job in which bad records can be left out.
+
+    ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
+    earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
+    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other nodes could
+    run the task.
+    """
+
+    left: int = -1
+    known: tuple[Suspect, ...] = ()
+    confirmed: tuple[int, ...] = ()
+    has_other_nodes: bool = False
+
+
+class Tally(msgspec.Struct, frozen=True, array_like=True):
+    """The user-code results of an attempt, or of all attempts of a job whose outputs count.
+
+    ``counters`` are (name, count), sorted. ``skipped`` are the first records and keys that were
+    left out. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
+    functions, as "caller (file:line);callee (file:line)".
+    """
+
+    counters: tuple[tuple[str, int], ...] = ()
+    records_skipped: int = 0
+    keys_skipped: int = 0
+    skipped: tuple[BadRecord, ...] = ()
+    stacks: tuple[tuple[str, float], ...] = ()

@@ -1,0 +1,100 @@
+"""Ask every reachable node for its view of the ring, even if the ring is broken.
+
+A survey (``survey.py``) goes round one ring and trusts it. The census asks every node that any
+answer names, in a list, as predecessor or as contact, until no new name comes up. So it also
+finds both of two separate rings, members that no other member points at, and members that are cut
+off. It changes nothing and trusts no single answer: the invariants are checked on all answers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from map_reduce.errors import ClusterError
+from map_reduce.messages import GetPlace, Neighbours, Place
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.ring.invariants import RingStates, ring_of
+from map_reduce.transport import Ask, Procedure
+
+ASKS_MAX = 10_000
+"""Nodes asked in one census."""
+
+MEMBER = "member"
+"""The standing of a node that is in the ring."""
+
+
+class Silent(NamedTuple):
+    """A member that others point at, and that did not answer as this incarnation."""
+
+    member: Member
+    why: str
+
+
+class Census(NamedTuple):
+    """The answers of all nodes.
+
+    Attributes:
+        places: in ring order.
+        silent: members in lists or predecessors that did not answer; contacts do not count.
+    """
+
+    places: tuple[Place, ...]
+    silent: tuple[Silent, ...]
+
+    def ring(self) -> RingStates:
+        """The members' states, for the invariants. Members that did not answer count as dead."""
+        return ring_of(
+            [
+                Neighbours(place.member, place.predecessor, place.successors)
+                for place in self.places
+                if place.standing == MEMBER
+            ]
+        )
+
+    def cut_off(self) -> tuple[Member, ...]:
+        """Members that own and serve nothing, because none of the members they know answers."""
+        return tuple(place.member for place in self.places if place.cut_off)
+
+
+def census(start: Sequence[Address]) -> Procedure[Census]:
+    """Ask every node that can be found from ``start``. A node that no other names is missed."""
+    places: dict[Address, Place] = {}
+    failures: dict[Address, str] = {}
+    waiting = deque(dict.fromkeys(start))
+    seen = set(waiting)
+    while waiting and len(places) + len(failures) < ASKS_MAX:
+        address = waiting.popleft()
+        try:
+            reply = yield Ask(address, GetPlace())
+        except ClusterError as error:
+            failures[address] = str(error).removeprefix(f"{address}: ")
+            continue
+        if not isinstance(reply, Place):
+            failures[address] = f"{address} answered {type(reply).__name__}"
+            continue
+        places[reply.member.address] = reply  # not ``address``, which can be an alias
+        seen.add(reply.member.address)
+        named = [*(member.address for member in _counted_on(reply)), *reply.contacts]
+        news = [each for each in dict.fromkeys(named) if each not in seen]
+        seen.update(news)
+        waiting.extend(news)
+    found = tuple(sorted(places.values(), key=lambda place: place.member.identifier))
+    return Census(found, _silent(found, failures))
+
+
+def _counted_on(place: Place) -> tuple[Member, ...]:
+    if place.standing != MEMBER:
+        return ()
+    return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
+
+
+def _silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[Silent, ...]:
+    answered = {place.member for place in places}
+    named = dict.fromkeys(member for place in places for member in _counted_on(place))
+    return tuple(
+        Silent(member, failures.get(member.address, "it has been restarted since"))
+        for member in sorted(named, key=lambda member: member.identifier)
+        if member not in answered
+    )

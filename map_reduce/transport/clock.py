@@ -1,0 +1,12 @@
+"""The clock of real nodes; the simulators have their own."""
+
+from __future__ import annotations
+
+import time
+
+
+class MonotonicClock:
+    """The real Clock."""
+
+    def now_s(self) -> float:
+        return time.monotonic()

@@ -1,0 +1,301 @@
+"""Open connections to peers, and keep them for later calls.
+
+One caller uses a connection at a time, and then it is kept for the next one. At most
+``idle_connections_max`` are kept, the most recently used ones, and none longer than ``idle_s_max``,
+which is shorter than the answering side waits. A kept connection is checked before it is used
+again: one system call shows whether the peer has ended it.
+
+A connection belongs to the process that made it. After a fork, the child closes its copies without
+ending the connections, because the parent still uses them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import socket
+import threading
+import time
+from collections import OrderedDict
+
+from Pyro4 import message
+
+from map_reduce.errors import (
+    ProtocolError,
+    Unreachable,
+)
+from map_reduce.messages import Message
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.transport import wire
+from map_reduce.transport.channel import Channel, ConnectionLost, Frame
+from map_reduce.transport.compression import Paces
+from map_reduce.transport.credentials import Credentials
+from map_reduce.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
+from map_reduce.transport.handshake import CONTROL, BulkPlane, introduce
+from map_reduce.transport.resolver import Resolver
+
+_REPLY_OR_SIGN = (message.MSG_RESULT, message.MSG_PING)
+_CALL_HEAD = call_head(OBJECT_ID, METHOD)
+PEERS_REMEMBERED_MAX = 4096
+CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
+
+
+class Connection(Channel):
+    """A connection to a daemon. ``welcome`` is the daemon's answer to the greeting."""
+
+    def __init__(self, address: Address, sock: socket.socket) -> None:
+        super().__init__(sock)
+        self.address = address
+        self.opened_at = self.used_at = time.monotonic()
+        self._sequence = 0
+        self.welcome = ""
+
+    def ask(self, data: bytes, deadline: float, hold_s: float = 0.0) -> memoryview:
+        """Send an encoded request and return the encoded reply.
+
+        Args:
+            hold_s: how much longer the peer may hold the answer, while it sends signs of life.
+
+        Raises:
+            TimeoutError, ConnectionLost: as the channel does. The connection cannot be used again.
+            ProtocolError: the answer is no reply.
+        """
+        silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S
+        self.post(data, deadline)
+        return self.read_reply(deadline, hold_s, silence_s_max)
+
+    def post(self, data: bytes, deadline: float) -> None:
+        """Send an encoded request; :meth:`read_reply` must follow. Raises as :meth:`ask`."""
+        self._sequence = (self._sequence + 1) & 0xFFFF
+        self.send(message.MSG_INVOKE, self._sequence, _CALL_HEAD, data, deadline)
+
+    def read_reply(
+        self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0
+    ) -> memoryview:
+        """Return the encoded reply to the posted request. Raises as :meth:`ask`."""
+        if hold_s:
+            frame = self._receive_held(deadline + hold_s, silence_s_max)
+        else:
+            frame = self.receive((message.MSG_RESULT,), deadline)
+        if frame.sequence != self._sequence:
+            raise ProtocolError(f"reply {frame.sequence} to request {self._sequence}")
+        reply = read_result(frame.body)
+        self.used_at = time.monotonic()
+        return reply
+
+    def _receive_held(self, deadline: float, silence_s_max: float) -> Frame:
+        while True:
+            heard_by = time.monotonic() + silence_s_max
+            frame = self.receive(_REPLY_OR_SIGN, min(deadline, heard_by))
+            if frame.kind != message.MSG_PING:
+                return frame
+
+
+class ConnectionPool:
+    """Connections by peer address. Safe to use from many threads."""
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        idle_connections_max: int,
+        idle_s_max: float,
+        paces: Paces,
+    ) -> None:
+        self._paces = paces
+        self._credentials = credentials
+        self._resolver = Resolver()
+        self._idle_max = idle_connections_max
+        self._idle_s_max = idle_s_max
+        self._start_empty()
+
+    def _start_empty(self) -> None:
+        self._process = os.getpid()
+        self._lock = threading.Lock()
+        self._serial = itertools.count()
+        self._idle: OrderedDict[int, Connection] = OrderedDict()  # least recently used first
+        self._busy: set[Connection] = set()
+        self._planes: dict[Address, BulkPlane] = {}
+        self._closed = False
+
+    def take(self, address: Address) -> Connection | None:
+        """An open idle connection to the address, or None. Return it by ``give`` or ``drop``."""
+        self._check_process()
+        while True:
+            with self._lock:
+                self._forget_the_old()
+                for number in reversed(self._idle):
+                    if self._idle[number].address == address:
+                        connection = self._idle.pop(number)
+                        self._busy.add(connection)
+                        break
+                else:
+                    return None
+            too_old = time.monotonic() - connection.opened_at > CONNECTION_S_MAX
+            if not too_old and connection.is_quiet():
+                return connection
+            self.drop(connection)
+
+    def open(self, address: Address, plane: str, deadline: float) -> Connection:
+        """A new connection to the daemon called ``plane``. Return it by ``give`` or ``drop``.
+
+        Raises:
+            TimeoutError: not connected and greeted before the deadline.
+            OSError: no process listens there, or the connection ended.
+            NotTrusted, GreetingRefused: see there.
+            ProtocolError: the process that listens there does not use our protocol.
+        """
+        self._check_process()
+        connection = Connection(address, _connect(address, self._resolver, deadline))
+        try:
+            with self._lock:
+                self._busy.add(connection)
+                if self._closed:
+                    raise ConnectionLost("this node's own transport was closed", midway=False)
+            connection.welcome = introduce(connection, self._credentials, address, plane, deadline)
+            if plane != CONTROL:
+                connection.pack_by(self._paces.packer(address.host))
+        except BaseException:  # this is the only place that can free the socket
+            self.drop(connection)
+            raise
+        return connection
+
+    def give(self, connection: Connection) -> None:
+        """Keep a connection that can be used again."""
+        with self._lock:
+            self._busy.discard(connection)
+            if not self._closed:
+                self._idle[next(self._serial)] = connection
+                self._forget_the_old()
+                return
+        connection.close()
+
+    def drop(self, connection: Connection) -> None:
+        """Close a connection that cannot be used again."""
+        with self._lock:
+            self._busy.discard(connection)
+        connection.close()
+
+    def drop_idle(self, address: Address) -> None:
+        """Close the idle connections to a node that seems to have restarted."""
+        with self._lock:
+            stale = [number for number in self._idle if self._idle[number].address == address]
+            for number in stale:
+                self._idle.pop(number).close()
+
+    def remember(self, peer: Address, plane: BulkPlane) -> None:
+        """Note the place of a peer's bulk daemon; only the latest notes are kept."""
+        with self._lock:
+            self._planes.pop(peer, None)
+            self._planes[peer] = plane
+            if len(self._planes) > PEERS_REMEMBERED_MAX:
+                del self._planes[next(iter(self._planes))]
+
+    def forget(self, peer: Address) -> None:
+        """Undo :meth:`remember`."""
+        with self._lock:
+            self._planes.pop(peer, None)
+
+    def bulk_plane(self, peer: Address) -> BulkPlane | None:
+        """The place of a peer's bulk daemon, as its control daemon last reported it."""
+        self._check_process()
+        with self._lock:
+            return self._planes.get(peer)
+
+    def close(self) -> None:
+        """Close idle connections, cut those in use, and open no new ones."""
+        self._check_process()
+        with self._lock:
+            self._closed = True
+            while self._idle:
+                self._idle.popitem()[1].close()
+            for connection in self._busy:
+                connection.cut()
+
+    def _forget_the_old(self) -> None:
+        expired_before = time.monotonic() - self._idle_s_max
+        while self._idle:
+            oldest = next(iter(self._idle))
+            if len(self._idle) <= self._idle_max and self._idle[oldest].used_at > expired_before:
+                return
+            self._idle.pop(oldest).close()
+
+    def _check_process(self) -> None:
+        if self._process == os.getpid():
+            return
+        inherited = [*self._idle.values(), *self._busy]
+        self._paces = Paces(packing=self._paces.packing)  # its lock may be held for ever
+        self._start_empty()
+        for connection in inherited:
+            connection.sock.close()  # not cut: the parent uses it
+
+
+class NotConnected(TimeoutError):
+    """No process accepted the connection before the deadline."""
+
+
+def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.socket:
+    """A connected socket. Raises OSError, and NotConnected if the time is up."""
+    failed: OSError | None = None
+    for host in resolver.addresses(address.host, deadline):
+        sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        try:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                raise TimeoutError("time limit reached")
+            sock.settimeout(left_s)
+            sock.connect((host, address.port))
+            if sock.getsockname() == sock.getpeername():
+                raise ConnectionRefusedError("no program listens there")  # it connected to itself
+        except OSError as error:
+            sock.close()
+            if isinstance(error, TimeoutError):
+                raise NotConnected(f"connecting: {error}") from error
+            failed = error
+        else:
+            return sock
+    raise failed or ConnectionRefusedError(f"the name {address.host} has no address")
+
+
+class Letter:
+    """The ``Posted`` port: a request on a kept connection."""
+
+    def __init__(
+        self, pool: ConnectionPool, connection: Connection, peer: Address, deadline: float
+    ) -> None:
+        self.peer = peer
+        self.deadline = deadline
+        self._pool = pool
+        self._connection = connection
+
+    def send(self, data: bytes) -> bool:
+        """Send the encoded request. False if the connection has ended."""
+        try:
+            self._connection.post(data, self.deadline)
+        except OSError:
+            self.drop()
+            return False
+        except BaseException:
+            self.drop()
+            raise
+        return True
+
+    def fileno(self) -> int:
+        return self._connection.sock.fileno()
+
+    def read(self) -> Message:
+        """See the port."""
+        try:
+            reply = wire.decode_reply(self._connection.read_reply(self.deadline))
+        except OSError as error:
+            self.drop()
+            raise Unreachable(f"{self.peer}: no reply: {error}") from error
+        except BaseException:
+            self.drop()
+            raise
+        self._pool.give(self._connection)
+        return reply
+
+    def drop(self) -> None:
+        """See the port."""
+        self._pool.drop(self._connection)

@@ -1,0 +1,106 @@
+"""Lengthen request timeouts while machines are overloaded.
+
+``request_timeout_s`` is the limit for a request if no machine
+is overloaded. A process that shares its processor with a hundred others, or its interpreter with a
+hundred threads, answers late, and reads answers late. That is no silence.
+
+A node has loops that know when they wanted to continue, and each notes how late it was
+(:class:`Lateness`). The node gives other nodes a multiple of this as extra time, because an answer
+passes several threads. This also determines how long its masters' leases must be. A client has no
+such loops, and asks nodes that can be busier than itself. So it measures its requests
+(:class:`AnswerTimes`), as TCP does for its packets (RFC 6298): silences in a row double the next
+deadline, and answers bring it down again. A single silence among answers changes nothing, because
+one node may have frozen.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Protocol
+
+from map_reduce.transport import Clock
+
+ALLOWANCE_S_MAX = 10.0
+
+
+class Deadlines(Protocol):
+    """Measures answer times, and gives the extra time for the next request."""
+
+    @property
+    def allowance_s(self) -> float:
+        """The extra time that a request can take."""
+
+    def answered(self, took_s: float) -> None:
+        """A request was answered after this time."""
+
+    def silent(self, waited_s: float) -> None:
+        """A request was not answered within this time."""
+
+
+class Lateness:
+    """Extra time on a node; see above. Safe to use from many threads."""
+
+    TURNS = 8
+    """How often threads wait for their turn, on both sides, until a request is answered."""
+
+    LATE_S_MIN = 0.02
+    """Less is no load: on any machine, threads wake some milliseconds late."""
+
+    FADES_S = 5.0
+    """A note loses its weight evenly over this time."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._late_s = 0.0
+        self._noted_s = clock.now_s()
+
+    def note(self, late_s: float) -> None:
+        """A thread woke this much later than it wanted to."""
+        with self._lock:
+            now_s = self._clock.now_s()
+            if late_s >= self._left_s(now_s):
+                self._late_s, self._noted_s = late_s, now_s
+
+    @property
+    def allowance_s(self) -> float:
+        with self._lock:
+            late_s = self._left_s(self._clock.now_s())
+        return 0.0 if late_s < self.LATE_S_MIN else min(self.TURNS * late_s, ALLOWANCE_S_MAX)
+
+    def _left_s(self, now_s: float) -> float:
+        return self._late_s * max(0.0, 1 - (now_s - self._noted_s) / self.FADES_S)
+
+    def answered(self, took_s: float) -> None:
+        """Do nothing: the times of others say little about this node."""
+
+    def silent(self, waited_s: float) -> None:
+        """Do nothing: one frozen node must not slow down the rest."""
+
+
+class AnswerTimes:
+    """Extra time for a client; see above. Safe to use from many threads."""
+
+    TIMES_USUAL = 4
+    """A client waits this many times as long as answers usually take."""
+
+    WEIGHT = 0.25
+    """The weight of the latest answer in the average."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._usual_s = 0.0
+        self._silences = 0  # since the last answer
+
+    @property
+    def allowance_s(self) -> float:
+        return min(max(0.0, self.TIMES_USUAL * self._usual_s - self._timeout_s), ALLOWANCE_S_MAX)
+
+    def answered(self, took_s: float) -> None:
+        self._usual_s += self.WEIGHT * (took_s - self._usual_s)
+        self._silences = 0
+
+    def silent(self, waited_s: float) -> None:
+        self._silences += 1
+        if self._silences > 1:
+            self._usual_s = max(self._usual_s, 2 * waited_s / self.TIMES_USUAL)
