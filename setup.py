@@ -1,12 +1,15 @@
-"""All metadata stands in pyproject.toml; this file says how the compiled part is made.
+"""Build the compiled part; all metadata is in pyproject.toml.
 
-Its extension is optional: where it cannot be compiled, for want of a compiler or of Python's
-headers, the package is installed without it, and does the same in Python (map_reduce/util/native.py).
+The extension is optional. Without a compiler or Python's headers, the package is installed without
+it, and does the same work in Python (map_reduce/util/native.py).
 """
 
 from setuptools import Extension, setup
 
-PARTS = ("dicts", "lines", "lookup", "maps", "pairs", "pickles", "table")
+PARTS = (
+    *("allocator", "collect", "dicts", "lines", "lists", "lookup", "maps", "pairs", "pickles"),
+    *("support", "table", "table_type"),
+)
 
 setup(
     ext_modules=[

@@ -66,7 +66,7 @@ class Files:
         object.__setattr__(self, "storage_options", storage_options)
 
     def _rows(self) -> dict[str, Any]:
-        """What the records are: fields of ``Rows``, in ``messages/work.py``."""
+        """What the records are: fields of ``Rows``, in ``messages/splits.py``."""
         return {}
 
 

@@ -1,12 +1,11 @@
 /* See dicts.h. */
 
 #include "dicts.h"
+#include "lines.h"
 #ifdef __linux__
 #include <sys/mman.h>
 #include <unistd.h>
 #endif
-
-/* ------------------------------------------------------------------ the place of a key */
 
 #if PY_VERSION_HEX >= 0x030B0000 && PY_VERSION_HEX < 0x030F0000 && !defined(Py_GIL_DISABLED)
 /* How a dict's table begins in these versions (pycore_dict.h). Places are only fetched, never read or written. */
@@ -34,8 +33,6 @@ fetch_place(PyObject *Py_UNUSED(dict), PyObject *Py_UNUSED(key))
 }
 #endif
 
-/* ------------------------------------------------------------------ huge pages for its table */
-
 #if defined(MADV_HUGEPAGE) && !defined(Py_GIL_DISABLED)
 /* A dict clears a new table as soon as it has it, so the advice has to come from the allocator. */
 #define TABLES_DOMAIN (PY_VERSION_HEX < 0x030D0000 ? PYMEM_DOMAIN_OBJ : PYMEM_DOMAIN_MEM)
@@ -47,15 +44,15 @@ static int is_wrapped; /* this and the allocator are guarded by the interpreter'
 static void *
 advising_malloc(void *context, size_t bytes)
 {
-    char *got = usual.malloc(context, bytes);
-    if (got != NULL && bytes >= ADVISED_BYTES_MIN) {
-        size_t before = (uintptr_t)got % (size_t)getpagesize();
-        madvise(got - before, before + bytes, MADV_HUGEPAGE);
+    char *result = usual.malloc(context, bytes);
+    if (result != NULL && bytes >= ADVISED_BYTES_MIN) {
+        size_t before = (uintptr_t)result % (size_t)getpagesize();
+        madvise(result - before, before + bytes, MADV_HUGEPAGE);
     }
-    return got;
+    return result;
 }
 
-/* If another has wrapped the allocator meanwhile, as tracemalloc does, ours stays within theirs. */
+/* If other code has wrapped the allocator meanwhile, as tracemalloc does, ours stays inside that wrapper. */
 static void
 advise_tables(int wanted)
 {
@@ -78,8 +75,6 @@ advise_tables(int Py_UNUSED(wanted))
 {
 }
 #endif
-
-/* ------------------------------------------------------------------ keys and values */
 
 /* -1: an exception. */
 static int
@@ -122,7 +117,7 @@ take_group(PyObject *dict, Lists *lists)
     return taken;
 }
 
-/* Of any other keys and values: as take_pickle. */
+/* Insert keys and values of any other type; returns as take_pickle. */
 static int
 take_objects(PyObject *dict, const char **data, const char *end)
 {

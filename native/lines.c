@@ -2,22 +2,20 @@
 
 #include "lines.h"
 
-/* ------------------------------------------------------------------ all lines */
-
-/* A plain loop, which compilers make vector instructions of; the sum of 240 bytes fits into lanes of one byte. */
+/* A plain loop, which compilers vectorise; the count for 240 bytes fits into lanes of one byte. */
 static Py_ssize_t
 line_ends(const char *data, Py_ssize_t length)
 {
     Py_ssize_t total = 0;
     while (length > 0) {
-        Py_ssize_t some = length < 240 ? length : 240;
+        Py_ssize_t chunk = length < 240 ? length : 240;
         unsigned char found = 0;
-        for (Py_ssize_t at = 0; at < some; at++) {
+        for (Py_ssize_t at = 0; at < chunk; at++) {
             found += data[at] == '\n';
         }
         total += found;
-        data += some;
-        length -= some;
+        data += chunk;
+        length -= chunk;
     }
     return total;
 }
@@ -98,10 +96,10 @@ count_lines(const char *data, Py_ssize_t length)
 }
 
 static PyObject *
-lines_of(PyObject *Py_UNUSED(module), PyObject *given)
+lines_of(PyObject *Py_UNUSED(module), PyObject *arg)
 {
     Py_buffer data;
-    if (PyObject_GetBuffer(given, &data, PyBUF_SIMPLE) < 0) {
+    if (PyObject_GetBuffer(arg, &data, PyBUF_SIMPLE) < 0) {
         return NULL;
     }
     const char *at = data.buf;
@@ -119,7 +117,7 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *given)
         if (text == NULL) {
             Py_CLEAR(lines);
             if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
-                /* Once more, as a whole: the error names a place in the data, not in a line. */
+                /* Decode all data again, so that the error names a position in the data, not in a line. */
                 PyErr_Clear();
                 Py_XDECREF(PyUnicode_DecodeUTF8(data.buf, data.len, NULL));
             }
@@ -130,8 +128,6 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *given)
     PyBuffer_Release(&data);
     return lines;
 }
-
-/* ------------------------------------------------------------------ one at a time */
 
 #define STEP 16 /* Python rounds the size of an object up to this anyway */
 #define SIZES 32
@@ -144,10 +140,10 @@ typedef struct {
     PyObject *last[SIZES];          /* the last line of each size; it has room for the longest of that size */
 } AsciiLines;
 
-/* Whether nobody could notice a change of this text; Python asks the same before ``text += more``. A text that is
- * interned has a hash. */
+/* Whether no other code could notice a change of this str; Python checks the same before ``text += more``. An
+ * interned str has a hash. */
 static inline int
-is_unknown_to_others(PyObject *text)
+is_unshared(PyObject *text)
 {
 #if PY_VERSION_HEX < 0x030C0000
     if (((PyASCIIObject *)text)->wstr != NULL) {
@@ -179,7 +175,7 @@ ascii_lines_next(AsciiLines *lines)
         return text_from(line, length, 1, NULL);
     }
     PyObject **last = &lines->last[length / STEP];
-    if (*last == NULL || !is_unknown_to_others(*last)) {
+    if (*last == NULL || !is_unshared(*last)) {
         Py_XSETREF(*last, PyUnicode_New(length | (STEP - 1), 127));
         if (*last == NULL) {
             return NULL;
@@ -263,7 +259,7 @@ static PyMethodDef functions[] = {
 };
 
 int
-add_lines_of_text(PyObject *module)
+add_line_functions(PyObject *module)
 {
     return PyModule_AddFunctions(module, functions) < 0 ? -1 : add_type(module, &spec);
 }

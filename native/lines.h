@@ -8,9 +8,14 @@
 #ifndef MAP_REDUCE_LINES_H
 #define MAP_REDUCE_LINES_H
 
-#include "pickles.h"
+#include "support.h"
+
+int is_ascii(const char *data, Py_ssize_t length);
+
+/* Decode UTF-8 into a str. ``ascii``: the text is known to be ASCII. NULL: an exception. */
+PyObject *text_from(const char *data, Py_ssize_t length, int ascii, const char *errors);
 
 /* Add count_line_ends, lines_of and the type AsciiLines to the module. -1: an exception. */
-int add_lines_of_text(PyObject *module);
+int add_line_functions(PyObject *module);
 
 #endif

@@ -21,8 +21,6 @@ typedef struct {
     int64_t number;
 } Key;
 
-/* ------------------------------------------------------------------ the index */
-
 static int
 is_key(const Key *key, const char *item, const char *end)
 {
@@ -44,7 +42,7 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
     }
     else {
         if (key->text != NULL) {
-            load(key->text, key->bytes, key->text, &a, &b);
+            load_short_key(key->text, key->bytes, key->text, &a, &b);
         }
         hash = hash_of_short(lookup->seeds, a, b, (uint32_t)key->bytes);
     }
@@ -64,7 +62,8 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
     }
 }
 
-/* Enter the pickled (keys, values) at ``at``, and count them off ``left``. Its end; NULL: it does not fit. */
+/* Index the pickled (keys, values) at ``at``, and subtract their number from ``left``. Returns the end of the
+ * pickle; NULL: it does not fit. */
 static const char *
 enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
 {
@@ -124,7 +123,7 @@ lookup_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
             Py_DECREF(lookup);
             return PyErr_NoMemory();
         }
-        memset(lookup->places, 0, lookup->room * sizeof(Place)); /* a page that is read first is made twice */
+        memset(lookup->places, 0, lookup->room * sizeof(Place)); /* reading first would cause two page faults */
         while (at != NULL && at < end) {
             at = enter(lookup, at, end, &left);
         }
@@ -147,20 +146,18 @@ lookup_dealloc(Lookup *lookup)
     Py_DECREF(type);
 }
 
-/* ------------------------------------------------------------------ looking up */
-
 /* Whether the index can tell if it has this object. */
 static int
-as_key(PyObject *given, Key *key)
+as_key(PyObject *arg, Key *key)
 {
     int overflow = 1;
     *key = (Key){NULL, 0, 0};
-    if (PyLong_CheckExact(given) || PyBool_Check(given)) {
-        key->number = PyLong_AsLongLongAndOverflow(given, &overflow);
+    if (PyLong_CheckExact(arg) || PyBool_Check(arg)) {
+        key->number = PyLong_AsLongLongAndOverflow(arg, &overflow);
     }
-    else if (PyUnicode_CheckExact(given)) {
+    else if (PyUnicode_CheckExact(arg)) {
         Py_ssize_t bytes = 0;
-        if ((key->text = PyUnicode_AsUTF8AndSize(given, &bytes)) == NULL) {
+        if ((key->text = PyUnicode_AsUTF8AndSize(arg, &bytes)) == NULL) {
             PyErr_Clear(); /* a lone surrogate */
         }
         key->bytes = (size_t)bytes;
@@ -170,29 +167,29 @@ as_key(PyObject *given, Key *key)
 
 /* The key's value. NULL: an exception or, without one, there is no such key. */
 static PyObject *
-value_of(Lookup *lookup, PyObject *given)
+value_of(Lookup *lookup, PyObject *arg)
 {
     Key key;
-    if (as_key(given, &key)) {
+    if (as_key(arg, &key)) {
         uint32_t tag;
         const Place *place = place_of(lookup, &key, &tag);
         return place->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + place->value);
     }
-    if (given == Py_None || PyLong_CheckExact(given) || PyBytes_CheckExact(given) || PyTuple_CheckExact(given)) {
-        PyObject_Hash(given); /* it equals no key, but a tuple can have a list in it */
+    if (arg == Py_None || PyLong_CheckExact(arg) || PyBytes_CheckExact(arg) || PyTuple_CheckExact(arg)) {
+        PyObject_Hash(arg); /* it equals no key, but a tuple can have a list in it */
         return NULL;
     }
     PyObject *dict = PyObject_CallMethod((PyObject *)lookup, "as_dict", NULL);
-    PyObject *value = dict == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(dict, given));
+    PyObject *value = dict == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(dict, arg));
     Py_XDECREF(dict);
     return value;
 }
 
 static PyObject *
-lookup_at(Lookup *lookup, PyObject *given)
+lookup_at(Lookup *lookup, PyObject *arg)
 {
-    PyObject *value = value_of(lookup, given), *told;
-    if (value == NULL && !PyErr_Occurred() && (told = PyTuple_Pack(1, given)) != NULL) {
+    PyObject *value = value_of(lookup, arg), *told;
+    if (value == NULL && !PyErr_Occurred() && (told = PyTuple_Pack(1, arg)) != NULL) {
         PyErr_SetObject(PyExc_KeyError, told);
         Py_DECREF(told);
     }
@@ -200,17 +197,17 @@ lookup_at(Lookup *lookup, PyObject *given)
 }
 
 static int
-lookup_has(Lookup *lookup, PyObject *given)
+lookup_has(Lookup *lookup, PyObject *arg)
 {
-    PyObject *value = value_of(lookup, given);
+    PyObject *value = value_of(lookup, arg);
     Py_XDECREF(value);
     return value != NULL ? 1 : PyErr_Occurred() ? -1 : 0;
 }
 
 static PyObject *
-value_or(Lookup *lookup, PyObject *given, PyObject *otherwise)
+value_or(Lookup *lookup, PyObject *arg, PyObject *otherwise)
 {
-    PyObject *value = value_of(lookup, given);
+    PyObject *value = value_of(lookup, arg);
     return value != NULL || PyErr_Occurred() ? value : Py_NewRef(otherwise);
 }
 
@@ -219,18 +216,18 @@ static PyObject *
 lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs, PyObject *names)
 {
     static const char *const parameters[] = {"key", "default"};
-    PyObject *given[2] = {nargs > 0 ? args[0] : NULL, nargs > 1 ? args[1] : NULL};
+    PyObject *arg[2] = {nargs > 0 ? args[0] : NULL, nargs > 1 ? args[1] : NULL};
     int fits = nargs <= 2;
     for (Py_ssize_t at = 0; fits && names != NULL && at < PyTuple_GET_SIZE(names); at++) {
         int place = PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[1]) == 0;
-        fits = given[place] == NULL &&
+        fits = arg[place] == NULL &&
                PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[place]) == 0;
-        given[place] = args[nargs + at];
+        arg[place] = args[nargs + at];
     }
-    if (!fits || given[0] == NULL) {
+    if (!fits || arg[0] == NULL) {
         return PyErr_Format(PyExc_TypeError, "get takes the arguments key and default, of which key is required");
     }
-    return value_or(lookup, given[0], given[1] == NULL ? Py_None : given[1]);
+    return value_or(lookup, arg[0], arg[1] == NULL ? Py_None : arg[1]);
 }
 
 static PyMethodDef methods[] = {

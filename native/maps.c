@@ -1,24 +1,24 @@
-/* Ready-made map functions that add what they find in a text to a table.
+/* Ready-made map functions that add the words or fields of a text to a table.
  *
- * map_reduce/maps.py has the same functions for one line at a time, and says what they give. Here they
- * get the bytes of many lines, and no object is made of a line, a word or a pair.
+ * map_reduce/maps.py has the same functions for one line at a time, and documents their results. Here they
+ * get the bytes of many lines, and create no object for a line, a word or a pair.
  *
- *     text │ ASCII lines ──────────▶ words or fields, where they stand ──▶ table
- *          │ a line with others ───▶ str ─▶ str.split() ─▶ each part ────▶ table
+ *     text │ ASCII lines ──────────▶ words or fields, in place ──────────▶ table
+ *          │ other lines ──────────▶ str ─▶ str.split() ─▶ each part ────▶ table
  *
- * Whatever needs care ends it: bytes that are no UTF-8, a line without the field, a number that is not
- * just digits, a sum that would leave 64 bits. Then the caller forgets the table, and maps these lines
- * in Python, which finds the same and tells it. So nothing is decided in two languages.
+ * They stop at anything unusual: bytes that are not UTF-8, a line without the field, a number that is not just
+ * digits, or a sum that would exceed 64 bits. The caller then discards the table and maps these lines in Python,
+ * which meets the same problem and reports it. So no rule is written in two languages.
  */
 
 #include "maps.h"
 
-/* How a step ends: DONE: all is added; CARE: the text is for Python; FAILED: an exception. */
-typedef enum { DONE, CARE, FAILED } End;
+/* The outcome of a step. DONE: all was added; NEEDS_PYTHON: Python must map the text; FAILED: an exception. */
+typedef enum { DONE, NEEDS_PYTHON, FAILED } End;
 
-/* What is taken of each line. Fields are counted from 1. */
+/* Which parts of each line are used. Fields are counted from 1. */
 typedef struct {
-    Py_ssize_t field;    /* that is the key; 0: the whole line; ALL: each of them */
+    Py_ssize_t field;    /* the field that is the key; 0: the whole line; ALL: each field */
     Py_ssize_t number;   /* of the field that is the value; 0: it is 1 */
     PyObject *separator; /* between fields; NULL: any white space */
     int letter;          /* the separator, if it is one ASCII letter; else -1 */
@@ -37,7 +37,7 @@ add_group(Table *table)
         PyErr_NoMemory();
         return FAILED;
     }
-    return added == staged ? DONE : CARE;
+    return added == staged ? DONE : NEEDS_PYTHON;
 }
 
 static inline End
@@ -46,8 +46,6 @@ put(Table *table, const char *key, size_t bytes, const char *from, int64_t value
     stage(table, key, bytes, from, 1, table->counts ? 1 : value);
     return table->staged == GROUP ? add_group(table) : DONE;
 }
-
-/* ------------------------------------------------------------------ ASCII */
 
 /* As str.isspace() has it. */
 static inline int
@@ -106,8 +104,8 @@ typedef struct {
     const char *at, *end;
 } Part;
 
-/* The next field of a line from *at on, which goes on to the one after it, or to NULL at the line's end.
- * Whether there was one. */
+/* Find the next field of a line from *at on, and return whether there is one. *at advances to the field after it,
+ * or becomes NULL at the end of the line. */
 static inline int
 next_part(const char **at, const char *end, int letter, Part *part)
 {
@@ -161,13 +159,13 @@ add_line(Table *table, const char *at, const char *end, const Wanted *wanted)
     Py_ssize_t last = wanted->field > wanted->number ? wanted->field : wanted->number;
     for (Py_ssize_t number = 1; number <= last; number++) {
         if (!next_part(&at, end, wanted->letter, &part)) {
-            return number == 1 ? DONE : CARE; /* there is nothing but white space, or too little */
+            return number == 1 ? DONE : NEEDS_PYTHON; /* there is nothing but white space, or too little */
         }
         if (number == wanted->field) {
             key = part;
         }
         if (number == wanted->number && !is_number(part, &value)) {
-            return CARE;
+            return NEEDS_PYTHON;
         }
     }
     return put(table, key.at, (size_t)(key.end - key.at), wanted->from, value);
@@ -200,8 +198,6 @@ add_ascii(Table *table, const char *at, const char *end, const Wanted *wanted)
     return ended;
 }
 
-/* ------------------------------------------------------------------ other text */
-
 static End
 add_str(Table *table, PyObject *key, int64_t value)
 {
@@ -225,14 +221,14 @@ add_parts(Table *table, PyObject *parts, const Wanted *wanted)
     }
     int64_t value = 1;
     if (count < wanted->field || count < wanted->number) {
-        return CARE;
+        return NEEDS_PYTHON;
     }
     if (wanted->number) {
         PyObject *number = PyList_GET_ITEM(parts, wanted->number - 1);
         const char *text = PyUnicode_DATA(number);
         if (!PyUnicode_IS_ASCII(number) ||
             !is_number((Part){text, text + PyUnicode_GET_LENGTH(number)}, &value)) {
-            return CARE;
+            return NEEDS_PYTHON;
         }
     }
     return add_str(table, PyList_GET_ITEM(parts, wanted->field - 1), value);
@@ -245,7 +241,7 @@ add_other(Table *table, const char *at, const char *end, const Wanted *wanted)
     PyObject *line = PyUnicode_DecodeUTF8(at, end - at, NULL);
     if (line == NULL && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
         PyErr_Clear();
-        return CARE;
+        return NEEDS_PYTHON;
     }
     if (line != NULL && wanted->lowers) {
         PyObject *lower = PyObject_CallMethod(line, "lower", NULL);
@@ -272,7 +268,7 @@ add_other(Table *table, const char *at, const char *end, const Wanted *wanted)
     return ended;
 }
 
-/* Where the first byte stands that is not ASCII. */
+/* The position of the first byte that is not ASCII. */
 static const char *
 first_other(const char *at, const char *end)
 {
@@ -307,16 +303,14 @@ add_text(Table *table, const char *at, const char *end, const Wanted *wanted)
     return ended == DONE ? add_group(table) : ended;
 }
 
-/* ------------------------------------------------------------------ the functions */
-
 static PyObject *
-add_to(PyObject *module, PyObject *given, PyObject *text, Wanted *wanted)
+add_to(PyObject *module, PyObject *arg, PyObject *text, Wanted *wanted)
 {
     PyObject *type = PyObject_GetAttrString(module, "Table");
     if (type == NULL) {
         return NULL;
     }
-    int is_table = Py_IS_TYPE(given, (PyTypeObject *)type);
+    int is_table = Py_IS_TYPE(arg, (PyTypeObject *)type);
     Py_DECREF(type);
     Py_buffer data;
     if (!is_table) {
@@ -326,8 +320,8 @@ add_to(PyObject *module, PyObject *given, PyObject *text, Wanted *wanted)
     if (PyObject_GetBuffer(text, &data, PyBUF_SIMPLE) < 0) {
         return NULL;
     }
-    Table *table = (Table *)given;
-    End ended = CARE;
+    Table *table = (Table *)arg;
+    End ended = NEEDS_PYTHON;
     if ((size_t)data.len <= KEY_BYTES_MAX / 4) {
         wanted->from = data.buf;
         ended = add_text(table, data.buf, (const char *)data.buf + data.len, wanted);
@@ -369,8 +363,6 @@ fields(PyObject *module, PyObject *args)
     return add_to(module, table, text, &wanted);
 }
 
-/* ------------------------------------------------------------------ a text in lines */
-
 #define AT_A_TIME 128
 
 /* Where the text begins in data[start:size]; -1: nowhere. Most places are ruled out by its first and last byte, which
@@ -384,11 +376,11 @@ place_of(const char *text, Py_ssize_t length, const char *data, Py_ssize_t start
         Py_ssize_t places = size - length + 1 - at;
         if (places >= AT_A_TIME) {
             places = AT_A_TIME;
-            char some = 0;
+            char any_match = 0;
             for (int place = 0; place < AT_A_TIME; place++) {
-                some |= (char)((begins[place] == first) & (ends[place] == last));
+                any_match |= (char)((begins[place] == first) & (ends[place] == last));
             }
-            if (!some) {
+            if (!any_match) {
                 continue;
             }
         }

@@ -1,19 +1,21 @@
 /* See pairs.h. */
 
 #include "pairs.h"
+#include "lines.h"
 
 typedef struct {
     uint64_t first;
     uint64_t key, values; /* places */
 } Entry;
 
-/* A place says in which buffer an item is, and where in it: so places of keys are in the order in which pairs
- * came. Values are in the buffer of their key; in place of its number is how many more follow the first. */
+/* A place encodes the buffer of an item and its offset there, so the places of keys are in order of arrival.
+ * Values are in the buffer of their key; instead of the buffer's number, their place holds how many values follow
+ * the first. */
 #define BUFFER_BITS 40
 #define VALUES_MAX ((uint64_t)1 << (64 - BUFFER_BITS))
 
-/* Objects that were values of pairs lately, or were in them, and are used elsewhere, too. A few are known of those
- * that can be large, as they are kept alive. */
+/* Recent values, or parts of values, that are also referenced elsewhere. Only a few of those that can be large are
+ * remembered, because this keeps them alive. */
 #define KNOWN 256
 #define KNOWN_LARGE 8
 #define LARGE_TEXT (1 << 14)
@@ -26,16 +28,16 @@ typedef struct {
 
 typedef struct {
     PyObject_HEAD
-    Entry *entries, *spare; /* both are written from the beginning, so that it is seen what they take up */
+    Entry *entries, *spare; /* both are filled from the beginning, so that their use of memory can be measured */
     size_t count, room;
     size_t group_count;     /* of the groups in ``spare``: key: the first of its entries; values: how many */
-    Growing made;           /* the items of add() */
-    PyObject *held;         /* a list of what take() has the items of */
+    OutBuffer made;           /* the items of add() */
+    PyObject *segments;         /* a list of the segments that take() has received */
     const char **buffers;   /* where all these begin */
     size_t buffer_room;
     int kind;               /* of the keys; NO_ITEM: there was none yet */
     PyObject *known[KNOWN];
-    size_t known_bytes;     /* that such texts have taken up when they came again */
+    size_t known_bytes;     /* the bytes that repeated texts have taken up */
     size_t held_bytes;
     int is_waiting;         /* the last add() has stopped at a list that is referenced elsewhere */
 } Pairs;
@@ -59,7 +61,7 @@ value_count_of(const Entry *entry)
     return 1 + (size_t)(entry->values >> BUFFER_BITS);
 }
 
-/* 1: items may be in this buffer, too; -1: an exception. */
+/* Register a buffer that can hold items. 1: done; -1: an exception. */
 static int
 set_buffer(Pairs *pairs, size_t number, const char *buffer)
 {
@@ -77,7 +79,7 @@ set_buffer(Pairs *pairs, size_t number, const char *buffer)
     return 1;
 }
 
-/* 1: there is another entry; -1: an exception. */
+/* Append an entry. 1: done; -1: an exception. */
 static int
 add_entry(Pairs *pairs, uint64_t key, uint64_t values)
 {
@@ -105,13 +107,11 @@ made_bytes(const Pairs *pairs)
 }
 
 static void
-count_held(Pairs *pairs)
+update_tracked_bytes(Pairs *pairs)
 {
     size_t made = pairs->made.bytes == NULL ? 0 : made_bytes(pairs);
-    hold(&pairs->held_bytes, made + 2 * pairs->count * sizeof(Entry));
+    track_bytes(&pairs->held_bytes, made + 2 * pairs->count * sizeof(Entry));
 }
-
-/* ------------------------------------------------------------------ in order */
 
 /* The 7 bytes of a text that begin there, and how many there are: 8 for more. */
 static uint64_t
@@ -144,8 +144,8 @@ first_of_key(const char *key, int kind)
 
 #define FEW 48
 
-/* Deal the entries out by the first eight bits that differ, and then sort each heap in the same way: at most eight
- * deep. Heaps soon fit into the processor's cache. Equal ones stay as they are. */
+/* A stable radix sort: distribute the entries by the first eight bits that differ, then sort each bucket in the
+ * same way, at most eight levels deep. The buckets soon fit into the processor's cache. */
 static void
 sort_by_first(Entry *entries, Entry *spare, size_t count)
 {
@@ -174,9 +174,9 @@ sort_by_first(Entry *entries, Entry *spare, size_t count)
         ends[entries[at].first >> shift & 255]++;
     }
     for (int digit = 0; digit < 256; digit++) {
-        size_t some = ends[digit];
+        size_t bucket_size = ends[digit];
         ends[digit] = start;
-        start += some;
+        start += bucket_size;
     }
     for (size_t at = 0; at < count; at++) {
         spare[ends[entries[at].first >> shift & 255]++] = entries[at];
@@ -190,9 +190,9 @@ sort_by_first(Entry *entries, Entry *spare, size_t count)
     }
 }
 
-/* How many bytes texts have in common, that have ``from``; SIZE_MAX: all. */
+/* The length of the common prefix of texts that have at least ``from`` bytes; SIZE_MAX: they are all equal. */
 static size_t
-in_common(const Pairs *pairs, const Entry *entries, size_t count, size_t from)
+common_prefix_bytes(const Pairs *pairs, const Entry *entries, size_t count, size_t from)
 {
     size_t bytes, common = SIZE_MAX;
     const char *text = text_of_item(item_of(pairs, entries[0].key), &bytes);
@@ -229,7 +229,7 @@ sort_texts(const Pairs *pairs, Entry *entries, Entry *spare, size_t count, size_
             if (end - start == 1 || (first & 255) < 8) {
                 continue;
             }
-            size_t common = in_common(pairs, entries + start, end - start, from + 7);
+            size_t common = common_prefix_bytes(pairs, entries + start, end - start, from + 7);
             if (common == SIZE_MAX) {
                 continue;
             }
@@ -283,14 +283,12 @@ hash_of_key(const char *key, int kind)
     return hash;
 }
 
-/* ------------------------------------------------------------------ taking pairs */
-
 /* Whether the object was a value, or in one, lately. */
 static int
-comes_again(Pairs *pairs, PyObject *value)
+is_repeated(Pairs *pairs, PyObject *value)
 {
     if (Py_REFCNT(value) < 2) {
-        return 0; /* nobody else has it, so it cannot come from there */
+        return 0; /* it has no other reference, so it cannot be a repetition */
     }
     int is_large = 1;
     if (PyUnicode_CheckExact(value) || PyBytes_CheckExact(value)) {
@@ -317,7 +315,7 @@ static int write_value(Pairs *pairs, PyObject *value, int depth);
 static int
 write_sequence(Pairs *pairs, PyObject *value, int depth)
 {
-    Growing *made = &pairs->made;
+    OutBuffer *made = &pairs->made;
     if (depth == DEPTH_MAX) {
         return 0;
     }
@@ -343,7 +341,7 @@ write_sequence(Pairs *pairs, PyObject *value, int depth)
 static int
 write_value(Pairs *pairs, PyObject *value, int depth)
 {
-    int again = comes_again(pairs, value);
+    int again = is_repeated(pairs, value);
     size_t before = made_bytes(pairs), known_before = pairs->known_bytes;
     int is_sequence = PyTuple_CheckExact(value) || PyList_CheckExact(value);
     int written = is_sequence ? write_sequence(pairs, value, depth) : write_item(&pairs->made, value);
@@ -391,7 +389,7 @@ add_pair(Pairs *pairs, PyObject *pair, int is_final)
         pairs->is_waiting = 1;
         return 0;
     }
-    Growing *made = &pairs->made;
+    OutBuffer *made = &pairs->made;
     uint64_t of_key = (uint64_t)(made->to - PyBytes_AS_STRING(made->bytes)), of_value = of_key;
     int written = write_item(made, key);
     if (written > 0) {
@@ -403,7 +401,7 @@ add_pair(Pairs *pairs, PyObject *pair, int is_final)
     }
     if (written <= 0) {
         if (made->bytes == NULL) {
-            pairs->count = 0; /* for want of memory, nothing is left */
+            pairs->count = 0; /* out of memory: everything written is lost */
         }
         else {
             made->to = PyBytes_AS_STRING(made->bytes) + of_key;
@@ -418,40 +416,40 @@ add_pair(Pairs *pairs, PyObject *pair, int is_final)
 }
 
 static PyObject *
-add_pairs(Pairs *pairs, PyObject *given, int is_final)
+add_pairs(Pairs *pairs, PyObject *arg, int is_final)
 {
     pairs->is_waiting = 0;
-    if (!PyList_CheckExact(given) || pairs->held != NULL) {
+    if (!PyList_CheckExact(arg) || pairs->segments != NULL) {
         return PyLong_FromLong(0);
     }
-    if (pairs->made.bytes == NULL && begin_growing(&pairs->made) < 0) {
+    if (pairs->made.bytes == NULL && init_out_buffer(&pairs->made) < 0) {
         return NULL;
     }
     Py_ssize_t done = 0;
-    while (done < PyList_GET_SIZE(given)) {
-        int taken = add_pair(pairs, PyList_GET_ITEM(given, done), is_final);
+    while (done < PyList_GET_SIZE(arg)) {
+        int taken = add_pair(pairs, PyList_GET_ITEM(arg, done), is_final);
         if (taken == 0) {
-            count_held(pairs);
+            update_tracked_bytes(pairs);
             return PyLong_FromSsize_t(done);
         }
-        if (taken < 0 || breathe(++done) < 0) {
+        if (taken < 0 || yield_periodically(++done) < 0) {
             return NULL;
         }
     }
-    count_held(pairs);
+    update_tracked_bytes(pairs);
     Py_RETURN_NONE;
 }
 
 static PyObject *
-pairs_add(Pairs *pairs, PyObject *given)
+pairs_add(Pairs *pairs, PyObject *arg)
 {
-    return add_pairs(pairs, given, 0);
+    return add_pairs(pairs, arg, 0);
 }
 
 static PyObject *
-pairs_add_final(Pairs *pairs, PyObject *given)
+pairs_add_final(Pairs *pairs, PyObject *arg)
 {
-    return add_pairs(pairs, given, 1);
+    return add_pairs(pairs, arg, 1);
 }
 
 static PyObject *
@@ -460,7 +458,7 @@ pairs_is_waiting(Pairs *pairs, PyObject *Py_UNUSED(nothing))
     return PyBool_FromLong(pairs->is_waiting);
 }
 
-/* Whether it can be written without a list: if others have the same one, they are to have it after reading, too. */
+/* Whether the value contains no list. A list that several values share must still be shared after unpickling. */
 static int
 is_without_lists(PyObject *value, int depth)
 {
@@ -476,19 +474,19 @@ is_without_lists(PyObject *value, int depth)
 }
 
 static PyObject *
-pairs_dumped(Pairs *pairs, PyObject *given)
+pairs_dumped(Pairs *pairs, PyObject *arg)
 {
-    if (!PyList_CheckExact(given) || PyList_GET_SIZE(given) == 0 || pairs->held != NULL || pairs->made.bytes != NULL) {
+    if (!PyList_CheckExact(arg) || PyList_GET_SIZE(arg) == 0 || pairs->segments != NULL || pairs->made.bytes != NULL) {
         Py_RETURN_NONE;
     }
-    Growing *made = &pairs->made;
-    if (begin_growing(made) < 0) {
+    OutBuffer *made = &pairs->made;
+    if (init_out_buffer(made) < 0) {
         return NULL;
     }
     made->to = put_mark(made->to + HEAD_BYTES);
     int written = 1;
-    for (Py_ssize_t at = 0; written > 0 && at < PyList_GET_SIZE(given); at++) {
-        PyObject *value = PyList_GET_ITEM(given, at);
+    for (Py_ssize_t at = 0; written > 0 && at < PyList_GET_SIZE(arg); at++) {
+        PyObject *value = PyList_GET_ITEM(arg, at);
         written = is_without_lists(value, 0) ? write_value(pairs, value, 0) : 0;
     }
     if (written > 0) {
@@ -500,8 +498,8 @@ pairs_dumped(Pairs *pairs, PyObject *given)
     }
     PyObject *bytes = made->bytes;
     char *to = put_end_of_list(made->to);
-    *made = (Growing){NULL, NULL, NULL};
-    return finished(bytes, to, 0);
+    *made = (OutBuffer){NULL, NULL, NULL};
+    return finish_pickle(bytes, to, 0);
 }
 
 /* How many values the next key has; NULL: each has one. 0: that is not known. */
@@ -520,12 +518,13 @@ next_count(const char **counts, const char *end)
     return count <= VALUES_MAX ? count : 0;
 }
 
-/* Entries for the keys of a segment, in another buffer: 1; 0: they are not of the kind; -1: an exception. */
+/* Add entries for the keys of a segment, which is a buffer of its own. 1: done; 0: the keys are of another kind;
+ * -1: an exception. */
 static int
 take_lists(Pairs *pairs, const char *start, const char *end)
 {
     size_t before = pairs->count, bytes;
-    size_t buffer = (size_t)PyList_GET_SIZE(pairs->held);
+    size_t buffer = (size_t)PyList_GET_SIZE(pairs->segments);
     if (buffer >> (64 - BUFFER_BITS)) {
         return 0;
     }
@@ -578,13 +577,13 @@ take_lists(Pairs *pairs, const char *start, const char *end)
 }
 
 static PyObject *
-pairs_take(Pairs *pairs, PyObject *given)
+pairs_take(Pairs *pairs, PyObject *arg)
 {
     if (pairs->made.bytes != NULL) {
         Py_RETURN_FALSE;
     }
-    PyObject *data = PyMemoryView_FromObject(given);
-    if (data == NULL || (pairs->held == NULL && (pairs->held = PyList_New(0)) == NULL)) {
+    PyObject *data = PyMemoryView_FromObject(arg);
+    if (data == NULL || (pairs->segments == NULL && (pairs->segments = PyList_New(0)) == NULL)) {
         Py_XDECREF(data);
         return NULL;
     }
@@ -594,7 +593,7 @@ pairs_take(Pairs *pairs, PyObject *given)
     if (PyBuffer_IsContiguous(buffer, 'C')) {
         taken = take_lists(pairs, buffer->buf, (const char *)buffer->buf + buffer->len);
     }
-    if (taken > 0 && PyList_Append(pairs->held, data) < 0) {
+    if (taken > 0 && PyList_Append(pairs->segments, data) < 0) {
         taken = -1;
     }
     Py_DECREF(data);
@@ -602,11 +601,9 @@ pairs_take(Pairs *pairs, PyObject *given)
         pairs->count = before;
         pairs->kind = kind;
     }
-    count_held(pairs);
+    update_tracked_bytes(pairs);
     return taken < 0 ? NULL : PyBool_FromLong(taken);
 }
-
-/* ------------------------------------------------------------------ segments */
 
 static PyObject *
 pairs_sort(Pairs *pairs, PyObject *Py_UNUSED(none))
@@ -623,7 +620,7 @@ pairs_deal(Pairs *pairs, PyObject *args)
         return NULL;
     }
     if (partitions < 1 || prime < 1) {
-        PyErr_SetString(PyExc_ValueError, "there is at least one partition, and a prime");
+        PyErr_SetString(PyExc_ValueError, "partitions and prime must be at least 1");
         return NULL;
     }
     pairs->group_count = 0;
@@ -632,7 +629,7 @@ pairs_deal(Pairs *pairs, PyObject *args)
         if (hash == -1) {
             return NULL;
         }
-        pairs->entries[at].first = home_of_hash(hash, (uint64_t)prime) % (uint64_t)partitions;
+        pairs->entries[at].first = partition_hash(hash, (uint64_t)prime) % (uint64_t)partitions;
     }
     sort_by_first(pairs->entries, pairs->spare, pairs->count);
     PyObject *counts = PyList_New(partitions);
@@ -679,14 +676,14 @@ pairs_pickled(Pairs *pairs, PyObject *args)
         return NULL;
     }
     if (first < 0 || most < 1 || (size_t)first > pairs->count || (size_t)most > pairs->count - (size_t)first ||
-        pairs->held != NULL) {
+        pairs->segments != NULL) {
         PyErr_SetString(PyExc_ValueError, "there are not so many pairs that were added");
         return NULL;
     }
     const Entry *entries = pairs->entries + first;
     Py_ssize_t count = 0, bytes = 0;
     while (count < most && (count == 0 || bytes < most_bytes)) {
-        look_ahead(pairs, (size_t)(first + count + AHEAD));
+        look_ahead(pairs, (size_t)(first + count + PREFETCH_DISTANCE));
         bytes += (Py_ssize_t)bytes_of_item(item_of(pairs, entries[count].key));
         bytes += (Py_ssize_t)bytes_of_item(first_value_of(pairs, &entries[count]));
         count++;
@@ -698,7 +695,7 @@ pairs_pickled(Pairs *pairs, PyObject *args)
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (int values = 0; values < 2; values++) {
         for (Py_ssize_t at = 0; at < count; at++) {
-            const Entry *later = &entries[Py_MIN(at + 2 * AHEAD, count - 1)]; /* it has left the cache again */
+            const Entry *later = &entries[Py_MIN(at + 2 * PREFETCH_DISTANCE, count - 1)]; /* it has left the cache again */
             const char *coming = values ? first_value_of(pairs, later) : item_of(pairs, later->key);
             for (size_t line = 0; line < (values ? 3 : 1); line++) {
                 __builtin_prefetch((const void *)((uintptr_t)coming + 64 * line));
@@ -713,21 +710,19 @@ pairs_pickled(Pairs *pairs, PyObject *args)
             to = put_mark(put_empty_list(to));
         }
     }
-    PyObject *data = finished(made, to, 3);
+    PyObject *data = finish_pickle(made, to, 3);
     return data == NULL ? NULL : Py_BuildValue("Nn", data, count);
 }
 
 static PyObject *
 pairs_item_bytes(Pairs *pairs, PyObject *Py_UNUSED(none))
 {
-    const Growing *made = &pairs->made;
+    const OutBuffer *made = &pairs->made;
     return PyLong_FromSsize_t(made->bytes == NULL ? 0 : made->to - PyBytes_AS_STRING(made->bytes));
 }
 
-/* ------------------------------------------------------------------ groups */
-
 static int
-are_one_key(const Pairs *pairs, const Entry *one, const Entry *other)
+have_equal_keys(const Pairs *pairs, const Entry *one, const Entry *other)
 {
     if (one->first != other->first || pairs->kind == INTS) { /* ``first`` has all of an int */
         return one->first == other->first;
@@ -750,7 +745,7 @@ pairs_group(Pairs *pairs, PyObject *in_order)
     size_t count = 0, most = 0;
     for (size_t start = 0, end; start < pairs->count; start = end) {
         size_t values = value_count_of(&entries[start]);
-        for (end = start + 1; end < pairs->count && are_one_key(pairs, &entries[end - 1], &entries[end]); end++) {
+        for (end = start + 1; end < pairs->count && have_equal_keys(pairs, &entries[end - 1], &entries[end]); end++) {
             values += value_count_of(&entries[end]);
         }
         groups[count++] = (Entry){entries[start].key, start, values};
@@ -777,8 +772,8 @@ values_of(const Pairs *pairs, const Entry *group)
     size_t left = 0;
     for (size_t at = 0; values != NULL && at < group->values; at++) {
         if (left == 0) {
-            if (entry + AHEAD < pairs->entries + pairs->count) {
-                __builtin_prefetch(first_value_of(pairs, entry + AHEAD));
+            if (entry + PREFETCH_DISTANCE < pairs->entries + pairs->count) {
+                __builtin_prefetch(first_value_of(pairs, entry + PREFETCH_DISTANCE));
             }
             left = value_count_of(entry);
             item = first_value_of(pairs, entry++);
@@ -818,11 +813,11 @@ pairs_groups(Pairs *pairs, PyObject *args)
     int failed = keys == NULL || lists == NULL;
     for (Py_ssize_t at = 0; !failed && at < count; at++) {
         const Entry *group = &groups[at];
-        if (at + 2 * AHEAD < count) {
-            __builtin_prefetch(&pairs->entries[groups[at + 2 * AHEAD].key]);
+        if (at + 2 * PREFETCH_DISTANCE < count) {
+            __builtin_prefetch(&pairs->entries[groups[at + 2 * PREFETCH_DISTANCE].key]);
         }
-        if (at + AHEAD < count) {
-            look_ahead(pairs, groups[at + AHEAD].key);
+        if (at + PREFETCH_DISTANCE < count) {
+            look_ahead(pairs, groups[at + PREFETCH_DISTANCE].key);
         }
         PyObject *key = value_of_item(item_of(pairs, pairs->entries[group->key].key));
         PyObject *values = key == NULL ? NULL : values_of(pairs, group);
@@ -836,8 +831,6 @@ pairs_groups(Pairs *pairs, PyObject *args)
     return both;
 }
 
-/* ------------------------------------------------------------------ the type */
-
 static void
 forget(Pairs *pairs)
 {
@@ -849,11 +842,11 @@ forget(Pairs *pairs)
     pairs->count = pairs->room = pairs->buffer_room = pairs->group_count = pairs->known_bytes = 0;
     pairs->kind = NO_ITEM;
     Py_CLEAR(pairs->made.bytes);
-    Py_CLEAR(pairs->held);
+    Py_CLEAR(pairs->segments);
     for (size_t at = 0; at < KNOWN; at++) {
         Py_CLEAR(pairs->known[at]);
     }
-    count_held(pairs);
+    update_tracked_bytes(pairs);
 }
 
 static PyObject *

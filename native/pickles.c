@@ -1,6 +1,7 @@
 /* See pickles.h. */
 
 #include "pickles.h"
+#include "lines.h"
 
 enum {
     PROTO = 0x80, FRAME = 0x95, EMPTY_LIST = ']', MARK = '(', APPENDS = 'e', STOP = '.',
@@ -9,8 +10,6 @@ enum {
     INT1 = 'K', INT2 = 'M', INT4 = 'J', LONG = 0x8a, FLOAT = 'G',
     NONE = 'N', TRUE = 0x88, FALSE = 0x89,
 };
-
-/* ------------------------------------------------------------------ reading */
 
 static uint64_t
 number_at(const char *at, int bytes)
@@ -66,7 +65,7 @@ bytes_of_item(const char *item)
     }
 }
 
-/* Of a tuple or list, or 0: it is none, or not whole. */
+/* The length of a tuple or list; 0 if it is none, or incomplete. */
 static size_t
 bytes_of_nested(const char *item, const char *end, int depth)
 {
@@ -110,7 +109,7 @@ item_at(const char *at, const char *end, size_t *bytes)
     case SHORT_TEXT:
         kind = TEXTS;
         break;
-    case LONG: /* pickle writes fewer bytes, where they do */
+    case LONG: /* pickle uses fewer bytes if they are enough */
         kind = at[1] == 8 ? INTS : NO_ITEM;
         break;
     case INT1:
@@ -311,9 +310,7 @@ next_value(Lists *lists)
     return int_of_item(item);
 }
 
-/* ------------------------------------------------------------------ reading all of a pickle */
-
-/* An int that was made lately: the lists of an index have the same ones again and again. */
+/* A recently created int: the lists of an inverted index repeat the same ints. */
 typedef struct {
     PyObject *object;
     int64_t number;
@@ -328,14 +325,14 @@ typedef struct {
     size_t marks[DEPTH_MAX + 3];
     int depth;
     Known *known;
-    uint64_t last_known; /* how many there may be, a power of two, less one */
-    int64_t misses;      /* less hits */
+    uint64_t last_known; /* the capacity, a power of two, minus one */
+    int64_t misses;      /* minus hits */
 } Stack;
 
 static PyObject *
 int_for(Stack *stack, int64_t number)
 {
-    if (stack->misses > (int64_t)stack->last_known) { /* it could be full by now, and is no use */
+    if (stack->misses > (int64_t)stack->last_known) { /* the cache could be full by now, and does not help */
         return PyLong_FromLongLong(number);
     }
     Known *known = &stack->known[(uint64_t)number & stack->last_known];
@@ -399,7 +396,8 @@ close_last(Stack *stack, size_t values, int is_list)
     return push(stack, made);
 }
 
-/* The ints from there on: the lists of an index have little else. 1: they are on the stack; -1: an exception. */
+/* Read a run of ints, of which the lists of an inverted index mostly consist. 1: they are on the stack; -1: an
+ * exception. */
 static int
 read_ints(Stack *stack, const char **from, const char *end)
 {
@@ -415,7 +413,7 @@ read_ints(Stack *stack, const char **from, const char *end)
     return done;
 }
 
-/* Do what one sign says, and go on to the next. 1: it is done; 0: it is of another's pickle; -1: an exception. */
+/* Execute one opcode, and advance. 1: done; 0: this module does not write that opcode; -1: an exception. */
 static int
 read_next(Stack *stack, const char **at, const char *end)
 {
@@ -496,8 +494,6 @@ value_of_pickle(const char *data, const char **end)
     PyMem_Free(stack.known);
     return value;
 }
-
-/* ------------------------------------------------------------------ writing */
 
 static char *
 put_number(char *at, uint64_t number, int bytes)
@@ -598,7 +594,7 @@ put_end_of(char *at, PyObject *tuple_or_list)
 }
 
 PyObject *
-finished(PyObject *made, char *to, int lists)
+finish_pickle(PyObject *made, char *to, int lists)
 {
     char *start = PyBytes_AS_STRING(made);
     if (lists) {
@@ -618,7 +614,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
 {
     size_t most = HEAD_BYTES + 16;
     for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + AHEAD < count ? at + AHEAD : at]);
+        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
         most += 2 * bytes_of(slots[at]->kind) + 15; /* two bytes of UTF-8 for one of Latin-1, at most */
     }
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
@@ -627,7 +623,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     }
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (Py_ssize_t at = 0; at < count; at++) {
-        const Slot *later = slots[at + AHEAD < count ? at + AHEAD : at];
+        const Slot *later = slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at];
         __builtin_prefetch(bytes_of(later->kind) > 16 ? (const void *)(uintptr_t)later->b : later);
         to = put_key(to, slots[at]);
         if (to == NULL) {
@@ -641,16 +637,14 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     }
     to = put_mark(to);
     for (Py_ssize_t at = 0; at < count; at++) {
-        __builtin_prefetch(slots[at + AHEAD < count ? at + AHEAD : at]);
+        __builtin_prefetch(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
         to = put_value(to, slots[at]->sum);
     }
-    return finished(made, put_end_of_list(to), counts ? 3 : 2);
+    return finish_pickle(made, put_end_of_list(to), counts ? 3 : 2);
 }
 
-/* ------------------------------------------------------------------ writing lists of Python's */
-
 int
-begin_growing(Growing *out)
+init_out_buffer(OutBuffer *out)
 {
     Py_ssize_t size = 1 << 12;
     out->bytes = PyBytes_FromStringAndSize(NULL, size);
@@ -664,7 +658,7 @@ begin_growing(Growing *out)
 }
 
 int
-make_room(Growing *out, size_t bytes)
+make_room(OutBuffer *out, size_t bytes)
 {
     if ((size_t)(out->end - out->to) >= bytes) {
         return 1;
@@ -681,7 +675,7 @@ make_room(Growing *out, size_t bytes)
 }
 
 static int
-write_data(Growing *out, const char *data, Py_ssize_t bytes, int short_sign, int long_sign)
+write_data(OutBuffer *out, const char *data, Py_ssize_t bytes, int short_sign, int long_sign)
 {
     if ((uint64_t)bytes > UINT32_MAX) {
         return 0;
@@ -694,7 +688,7 @@ write_data(Growing *out, const char *data, Py_ssize_t bytes, int short_sign, int
 }
 
 static int
-write_text(Growing *out, PyObject *text)
+write_text(OutBuffer *out, PyObject *text)
 {
 #if PY_VERSION_HEX < 0x030C0000
     if (PyUnicode_READY(text) < 0) {
@@ -714,7 +708,7 @@ write_text(Growing *out, PyObject *text)
 }
 
 static int
-write_number(Growing *out, PyObject *value)
+write_number(OutBuffer *out, PyObject *value)
 {
     if (make_room(out, 10) < 0) {
         return -1;
@@ -745,7 +739,7 @@ write_number(Growing *out, PyObject *value)
 }
 
 int
-write_item(Growing *out, PyObject *value)
+write_item(OutBuffer *out, PyObject *value)
 {
     if (PyUnicode_CheckExact(value)) {
         return write_text(out, value);
@@ -756,16 +750,16 @@ write_item(Growing *out, PyObject *value)
     return write_number(out, value);
 }
 
-/* A list or tuple of numbers. Of text in it, pickle is to see what stands there again and again. */
+/* Write a list or tuple of numbers. If it contains text, pickle must write it, because it finds repeated texts. */
 static int
-write_numbers(Growing *out, PyObject *some)
+write_numbers(OutBuffer *out, PyObject *sequence)
 {
-    int is_list = PyList_CheckExact(some);
-    if (!is_list && !PyTuple_CheckExact(some)) {
+    int is_list = PyList_CheckExact(sequence);
+    if (!is_list && !PyTuple_CheckExact(sequence)) {
         return 0;
     }
-    Py_ssize_t count = PySequence_Fast_GET_SIZE(some);
-    PyObject **items = PySequence_Fast_ITEMS(some);
+    Py_ssize_t count = PySequence_Fast_GET_SIZE(sequence);
+    PyObject **items = PySequence_Fast_ITEMS(sequence);
     if (make_room(out, 3) < 0) {
         return -1;
     }
@@ -792,7 +786,7 @@ write_numbers(Growing *out, PyObject *some)
 }
 
 static int
-write_list(Growing *out, PyObject *list)
+write_list(OutBuffer *out, PyObject *list)
 {
     Py_ssize_t count = PyList_GET_SIZE(list);
     if (make_room(out, 3) < 0) {
@@ -805,9 +799,9 @@ write_list(Growing *out, PyObject *list)
     *out->to++ = MARK;
     PyObject **items = ((PyListObject *)list)->ob_item;
     for (Py_ssize_t at = 0; at < count; at++) {
-        if (at + AHEAD < count) {
-            __builtin_prefetch(items[at + AHEAD]);
-            __builtin_prefetch((char *)items[at + AHEAD] + 64);
+        if (at + PREFETCH_DISTANCE < count) {
+            __builtin_prefetch(items[at + PREFETCH_DISTANCE]);
+            __builtin_prefetch((char *)items[at + PREFETCH_DISTANCE] + 64);
         }
         int written = write_item(out, items[at]);
         if (written == 0) {
@@ -827,8 +821,8 @@ write_list(Growing *out, PyObject *list)
 PyObject *
 pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
 {
-    Growing out;
-    if (begin_growing(&out) < 0) {
+    OutBuffer out;
+    if (init_out_buffer(&out) < 0) {
         return NULL;
     }
     out.to += HEAD_BYTES;
@@ -843,5 +837,5 @@ pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
         Py_XDECREF(out.bytes);
         return written < 0 ? NULL : Py_NewRef(Py_None);
     }
-    return finished(out.bytes, out.to, (int)count);
+    return finish_pickle(out.bytes, out.to, (int)count);
 }

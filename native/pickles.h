@@ -1,17 +1,17 @@
-/* Pickles of lists, written from a table or from Python's objects. Those of str and int are read without an
- * object for each, too.
+/* Fast writing and reading of pickled lists, from a table or from Python's objects.
  *
- * Map outputs hold (keys, counts, values), results (keys, values). They are written here as pickle writes
- * them, but for two things that it does not need: all of a list's items are appended at once, not a thousand
- * at a time, and all is one frame. Only what was written so is read here; of anything else has_lists() says
- * no, and pickle reads it. Text that is not ASCII is encoded and decoded by Python.
+ * Map outputs hold (keys, counts, values), and results hold (keys, values). They are written as pickle writes
+ * them, with two differences that pickle accepts: all items of a list are appended at once, not a thousand at a
+ * time, and everything is one frame. Only pickles of this form are read here. has_lists() refuses all others, and
+ * pickle reads them. Lists of str and int can be read without creating an object for each item. Python encodes
+ * and decodes text that is not ASCII.
  *
- * What takes time are not the bytes but the objects, which lie all over memory: each is fetched some items
- * ahead (AHEAD), and looked at once.
+ * Most of the time is spent on the objects, which lie all over memory, not on the bytes. So each object is
+ * prefetched (PREFETCH_DISTANCE) and read only once.
  *
- * An *item* is the pickle of one plain value: text, bytes, a number or None, or a tuple or list of such. It
- * begins with a sign that tells its kind and its end, and refers to nothing before it. So items can be moved,
- * put in order and written again as they are, and only who needs the value makes an object of it (pairs.h).
+ * An *item* is the pickle of one plain value: text, bytes, a number or None, or a tuple or list of these. It
+ * begins with an opcode that gives its kind and its end, and refers to nothing before it. So items can be moved,
+ * sorted and written again unchanged, and an object is created only if the value is needed (pairs.h).
  */
 
 #ifndef MAP_REDUCE_PICKLES_H
@@ -28,58 +28,56 @@ typedef struct {
 /* Whether the data begins with such a pickle; with a list of counts between the two, or without. */
 int has_lists(const char *data, const char *end, int counts, Lists *lists);
 
-/* A key's characters, in UTF-8, and their bytes. Goes on to the next. */
+/* Return the next key's characters in UTF-8, and their length in ``bytes``. */
 const char *next_key(Lists *lists, size_t *bytes);
 
 int64_t next_value(Lists *lists);
 
-/* bytes: the pickle of some slots. NULL: an exception. */
+/* Return the pickle of these slots as bytes. NULL: an exception. */
 PyObject *pickle_of(Slot *const *slots, Py_ssize_t count, int counts);
 
-/* bytes: the pickled tuple of one to three lists, of text, numbers, None, and lists and tuples of numbers;
- * None: there is something else in them. NULL: an exception. */
+/* Return the pickled tuple of one to three lists that contain text, numbers, None, and lists and tuples of
+ * numbers. Returns None if they contain anything else. NULL: an exception. */
 PyObject *pickle_of_lists(PyObject *const *lists, Py_ssize_t count);
 
 /* The value of such a pickle, and where it ends. NULL: an exception or, without one, pickle has to read it. */
 PyObject *value_of_pickle(const char *data, const char **end);
 
-/* ------------------------------------------------------------------ items */
-
-/* A pickle that grows: what is written up to ``to`` stands in bytes that are mostly longer. */
+/* An output buffer. The pickle is written up to ``to``, in a bytes object that is usually longer. */
 typedef struct {
     PyObject *bytes;
     char *to, *end;
-} Growing;
+} OutBuffer;
 
 /* -1: there is no memory, and an exception. */
-int begin_growing(Growing *out);
+int init_out_buffer(OutBuffer *out);
 
 /* 1: there is room for so many bytes; -1: an exception, and what was written is gone. */
-int make_room(Growing *out, size_t bytes);
+int make_room(OutBuffer *out, size_t bytes);
 
-/* 1: it is written; 0: it is no text, bytes, number or None, and nothing is; -1: an exception. */
-int write_item(Growing *out, PyObject *value);
+/* 1: the value was written; 0: it is no text, bytes, number or None, and nothing was written; -1: an exception. */
+int write_item(OutBuffer *out, PyObject *value);
 
-/* Tuples and lists have signs at both ends; between them are items. Those within others: */
+/* Tuples and lists have opcodes at both ends, with items between them. They can be nested this deep. */
 #define DEPTH_MAX 8
 char *put_begin_of(char *at, PyObject *tuple_or_list);
 char *put_end_of(char *at, PyObject *tuple_or_list);
 
 enum { NO_ITEM, TEXTS, INTS, OTHERS };
 
-/* The kind of what begins there, and its bytes. Tuples and lists are among the others. */
+/* Return the kind of the item at this position, and its length in ``bytes``. Tuples and lists count as OTHERS. */
 int item_at(const char *at, const char *end, size_t *bytes);
 
-/* Of what is known to be an item. */
+/* The length of an item that is known to be valid. */
 size_t bytes_of_item(const char *item);
 
 /* Whether it is an int, a float, a bool or None. */
 int is_number(const char *item);
 
-/* Of one that is an int. */
+/* The value of an item that is an int. */
 int64_t int_of_item(const char *item);
 
-/* Of one that is text: its characters, in UTF-8. */
+/* The characters of an item that is text, in UTF-8. */
 const char *text_of_item(const char *item, size_t *bytes);
 
 PyObject *value_of_item(const char *item);
@@ -87,8 +85,7 @@ PyObject *value_of_item(const char *item);
 /* Where the first list of such a pickle begins; NULL: it is none. */
 const char *after_head(const char *data, const char *end);
 
-/* What follows there: of a list the mark before its items, or its end; or a list of nothing. NULL: it is
- * something else. */
+/* Skip the mark before a list's items, the end of a list, or an empty list. NULL: something else is there. */
 const char *after_mark(const char *at, const char *end);
 const char *after_items(const char *at, const char *end);
 const char *after_empty_list(const char *at, const char *end);
@@ -96,23 +93,12 @@ const char *after_empty_list(const char *at, const char *end);
 /* Whether a tuple of so many lists ends there, and the pickle with it. */
 int is_last(const char *at, const char *end, int lists);
 
-/* Put what is around items: the head is written by finished(), which gives the bytes of a tuple of so many lists, or
- * of a list that is in none. */
+/* Write the opcodes around items. finish_pickle() writes the head, and returns the bytes of a tuple of ``lists`` lists,
+ * or of a single list without a tuple. */
 #define HEAD_BYTES 11 /* protocol and frame */
 char *put_mark(char *at);
 char *put_end_of_list(char *at);
 char *put_empty_list(char *at);
-PyObject *finished(PyObject *made, char *to, int lists);
-
-/* ------------------------------------------------------------------ text */
-
-/* A str of UTF-8; ``ascii``: it is known to be that. */
-PyObject *text_from(const char *data, Py_ssize_t length, int ascii, const char *errors);
-
-/* The key of a slot as a str, and its characters; those of a short one are put into ``room``. */
-PyObject *str_of(const Slot *slot);
-const char *characters_of(const Slot *slot, char room[16]);
-
-int is_ascii(const char *data, Py_ssize_t length);
+PyObject *finish_pickle(PyObject *made, char *to, int lists);
 
 #endif

@@ -1,36 +1,33 @@
-/* A table of str keys and the sums of their ints: what a word count does for each word.
+/* A hash table from str keys to the sums of their ints: what a word count does for each word.
  *
- * A dict of Python's costs an object for each key and each sum, and three places in memory to look at
- * for each pair. Here a pair costs one: the slot holds the key's characters and its sum.
+ * A Python dict costs an object for each key and each sum, and three memory accesses for each pair. Here a pair
+ * costs one access, because the slot holds the key's characters and its sum.
  *
- *     slot │ a, b: characters │ sum │ kind: width and length │ number: the how many-th new key │
+ *     slot │ a, b: characters │ sum │ kind: width and length │ number: order of insertion │
  *
- * - A key of up to 16 bytes stands in a and b, with zeros after it (load()). A longer one
- *   has its hash in a, and in b the address of its characters, which the table keeps.
- * - Keys are the characters as Python holds them, 1, 2 or 4 bytes wide. A str has the narrowest width
- *   that will do, so equal strs have equal bytes.
- * - The slots of some pairs are fetched together: stage() hashes a pair and asks for its slot, and only
- *   then add_staged() adds them. What it waits for is one slot, not one for each pair.
- * - Seeds that nobody knows keep chosen keys from colliding. Which partition a key goes to is told by
- *   Python's own hash, so that equal keys meet however they were added up.
- * - What is not a plain str with an int of 64 bits is refused, at its place. The Python code takes the
- *   table's keys over then, and goes on with a dict.
- * - A table may hold all values of its keys in place of sums: group() keeps a log of them as they come, with
- *   the numbers of their keys, and in the end listed() deals it out by counting.
- * - Out of the table come pickles, of the very form that pickle writes (pickles.h). So whoever reads map
- *   outputs or results needs to know nothing of it; merge() reads them faster.
+ * - A key of up to 16 bytes is stored in a and b, padded with zeros (load_short_key()). For a longer key, a is its
+ *   hash and b the address of a copy of its characters, which the table owns.
+ * - Keys are the characters as Python stores them, 1, 2 or 4 bytes wide. A str always has the narrowest possible
+ *   width, so equal strs have equal bytes.
+ * - Pairs are added in groups. stage() hashes a pair and prefetches its slot, and add_staged() then adds the whole
+ *   group. So the processor waits for memory once for each group, not once for each pair.
+ * - Random seeds prevent an attacker from choosing keys that collide. The partition of a key depends on Python's
+ *   own hash, so that equal keys meet whether a table or a dict has summed them.
+ * - The table refuses the first pair that is not a plain str with an int of 64 bits. The Python code then takes
+ *   over the table's keys, and continues with a dict.
+ * - A table can hold all values of its keys instead of sums. group() logs the values in order of arrival, with
+ *   the numbers of their keys, and listed() orders the log by a counting sort.
+ * - The table's contents are written as ordinary pickles (pickles.h). So readers of map outputs and results need
+ *   not know about it, although merge() reads them faster.
  *
- * To feed it from C: stage() up to GROUP pairs whose characters stay where they are, then add_staged(),
- * and again. It needs the interpreter's lock only where it runs out of memory.
+ * To add pairs from C, stage() up to GROUP pairs whose characters do not move, call add_staged(), and repeat.
+ * This needs the interpreter's lock only if memory runs out.
  */
 
 #ifndef MAP_REDUCE_TABLE_H
 #define MAP_REDUCE_TABLE_H
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stdint.h>
-#include <string.h>
+#include "support.h"
 
 typedef struct {
     uint64_t a, b;
@@ -40,7 +37,6 @@ typedef struct {
 } Slot;
 
 #define GROUP 16
-#define AHEAD 8 /* what is gone through in order, and lies all over memory, is fetched so long before its turn */
 
 typedef struct {
     uint64_t a, b, hash;
@@ -49,7 +45,7 @@ typedef struct {
     uint32_t number;      /* of the key, once the pair is added */
 } Staged;
 
-/* Values as they came, each with the number of its key. */
+/* The values in order of arrival, each with the number of its key. */
 typedef struct {
     PyObject **values;
     uint32_t *numbers;
@@ -61,8 +57,8 @@ typedef struct Chunk Chunk;
 typedef struct {
     PyObject_HEAD
     Slot *slots;
-    void *memory;         /* in which they lie */
-    size_t mask;          /* slots, less one */
+    void *memory;         /* the allocation that contains the slots */
+    size_t mask;          /* number of slots - 1 */
     size_t used, used_max;
     size_t held_bytes;    /* by slots and chunks */
     uint64_t seeds[2];
@@ -70,7 +66,7 @@ typedef struct {
     int counts;           /* each pair counts 1, whatever its value */
     int staged;
     Staged group[GROUP];
-    Slot **order;         /* the keys as deal() put them; NULL: they have changed since */
+    Slot **order;         /* the keys as deal() ordered them; NULL: they have changed since */
     Log log;              /* of group() */
 } Table;
 
@@ -98,23 +94,23 @@ width_of(uint32_t kind)
 static inline uint64_t
 read_8(const char *at)
 {
-    uint64_t got;
-    memcpy(&got, at, 8);
-    return got;
+    uint64_t result;
+    memcpy(&result, at, 8);
+    return result;
 }
 
 static inline uint64_t
 read_4(const char *at)
 {
-    uint32_t got;
-    memcpy(&got, at, 4);
-    return got;
+    uint32_t result;
+    memcpy(&result, at, 4);
+    return result;
 }
 
-/* Up to 16 bytes, and zeros after them, as two numbers. Without branches, since nobody can foretell the length of a
- * word: the 16 bytes that end where it ends are read, but nothing before ``from``. */
+/* Load up to 16 bytes, padded with zeros, as two numbers. The length of a word is unpredictable, so this avoids
+ * branches: it reads the 16 bytes that end with the key, but nothing before ``from``. */
 static inline void
-load(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
+load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
 {
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
     if (bytes && at + bytes - from >= 16) {
@@ -133,7 +129,7 @@ load(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
 }
 
 static inline uint64_t
-mixed(uint64_t x, uint64_t y)
+mix(uint64_t x, uint64_t y)
 {
     unsigned __int128 product = (unsigned __int128)x * y;
     return (uint64_t)product ^ (uint64_t)(product >> 64);
@@ -142,13 +138,13 @@ mixed(uint64_t x, uint64_t y)
 static inline uint64_t
 hash_of_short(const uint64_t seeds[2], uint64_t a, uint64_t b, uint32_t kind)
 {
-    return mixed(mixed(a ^ seeds[0], b ^ seeds[1]) ^ kind, seeds[1] | 1);
+    return mix(mix(a ^ seeds[0], b ^ seeds[1]) ^ kind, seeds[1] | 1);
 }
 
 uint64_t hash_of_long(const uint64_t seeds[2], const char *at, size_t bytes);
 
-/* Put a pair beside the others of its group, of which there may be GROUP. What is before the key, from ``from`` on, can
- * be read. */
+/* Append a pair to the current group, which has room for GROUP pairs. The memory from ``from`` up to the key must
+ * be readable. */
 static inline void
 stage(Table *table, const char *key, size_t bytes, const char *from, int width, int64_t value)
 {
@@ -156,7 +152,7 @@ stage(Table *table, const char *key, size_t bytes, const char *from, int width, 
     pair->kind = kind_of(bytes, width);
     pair->value = value;
     if (bytes <= 16) {
-        load(key, bytes, from, &pair->a, &pair->b);
+        load_short_key(key, bytes, from, &pair->a, &pair->b);
         pair->hash = hash_of_short(table->seeds, pair->a, pair->b, pair->kind);
     }
     else {
@@ -176,24 +172,26 @@ stage_text(Table *table, PyObject *key, int64_t value)
     stage(table, data, (size_t)PyUnicode_GET_LENGTH(key) * (size_t)width, from, width, value);
 }
 
-/* Add the group, and begin a new one: how many were added. Fewer than there are: the next would leave 64
- * bits, or there are too many keys; -1: there is no memory, which is for the caller to raise. */
+/* Add the staged pairs, begin a new group, and return how many were added. Fewer than were staged: the next sum
+ * would exceed 64 bits, or there are too many keys. -1: no memory; the caller must raise the error. */
 int add_staged(Table *table);
 
-/* hash((key,)) % prime, as keys.py has it, from the key's own hash; of a tuple's see Objects/tupleobject.c. */
-uint64_t home_of_hash(Py_hash_t hash, uint64_t prime);
+/* Make the table empty, with its initial number of slots. -1: an exception, and the table is unchanged. */
+int reset_table(Table *table);
 
-/* Something that counts as a table's takes up so much now; ``held_bytes`` is what it took up before. */
-void hold(size_t *held_bytes, size_t now);
+/* Free everything that the table owns, except its slots. */
+void free_table_contents(Table *table);
 
-/* Add the type Table to the module. -1: an exception. */
-int add_table_type(PyObject *module);
+/* Drop the order that deal() has computed. */
+void forget_order(Table *table);
 
-/* Of kernel.c: make a type, and add it to the module. -1: an exception. */
-int add_type(PyObject *module, PyType_Spec *spec);
+/* The key of a slot as a str. NULL: an exception. */
+PyObject *str_of(const Slot *slot);
 
-/* Of kernel.c: called with the number of pairs done, lets others have their turn every so often. -1: an
- * exception, of a signal's handler. */
-int breathe(Py_ssize_t done);
+/* The characters of a slot's key. Those of a short key are copied into ``room``. */
+const char *characters_of(const Slot *slot, char room[16]);
+
+/* partition_hash() for the key of a slot. */
+uint64_t slot_partition_hash(const Slot *slot, uint64_t prime);
 
 #endif

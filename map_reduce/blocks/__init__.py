@@ -8,7 +8,7 @@ The life of a stored block
 ==========================
 
 A block belongs on its replica group: the owner of its name and the next members, five in total
-(``ring/lookup.py``). Members come and go, so copies must follow. Each member applies three rules
+(``ring/placement.py``). Members come and go, so copies must follow. Each member applies three rules
 by itself, at intervals and after any change of its neighbours::
 
     arc      the OWNER of an arc makes the members of its group hold the same blocks there:

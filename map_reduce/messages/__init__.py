@@ -7,8 +7,8 @@ User functions, user data and user exceptions are opaque ``bytes`` that a daemon
 Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
 :class:`No` or, by a node of another cluster, :class:`WrongCluster`.
 
-Worker processes import only ``work.py`` and what it needs. So the others are imported when a name is taken from the
-package itself.
+Worker processes import only ``work.py`` and what it needs. So the others are imported when a name
+is taken from the package itself.
 """
 
 from __future__ import annotations
@@ -19,23 +19,18 @@ if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
     MODULES = {
-        "base",
-        "blocks",
-        "identifiers",
-        "jobs",
-        "names",
-        "nodes",
-        "requests",
-        "work",
-        "history",
-        "local_files",
-        "orders",
-        "records",
-        "ring",
-        "splits",
-        "tally",
-        "timeline",
-        "timeouts",
+        *("base", "blocks", "history", "identifiers", "jobs", "local_files", "names", "nodes"),
+        *(
+            "orders",
+            "records",
+            "requests",
+            "ring",
+            "splits",
+            "tally",
+            "timeline",
+            "timeouts",
+            "work",
+        ),
     }
 
     def __getattr__(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""The base of all messages, the replies that any request can get, and the decoders of all types.
+"""The base classes of all messages, and their decoders.
 
 There is one msgspec decoder for each type. It is created when it is first needed, because msgspec
 then analyses the type and all types in it, which takes time. If two threads do this with the same
@@ -45,7 +45,7 @@ class Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ClientRequest(Message, frozen=True):
-    """A request that clients and nodes can send (``transport/wire.py``)."""
+    """A request that clients and nodes can send (``transport/roles.py``)."""
 
 
 class NodeRequest(Message, frozen=True):
@@ -83,27 +83,29 @@ def identifier_bytes(identifier: int) -> Bytes20:
     return identifier.to_bytes(20, "big")
 
 
-_making = threading.Lock()
-_msgpack: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
-_json: dict[Any, msgspec.json.Decoder[Any]] = {}
+_creation_lock = threading.Lock()
+_msgpack_decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
+_json_decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
 
 def msgpack_decoder(
     kind: type[T], dec_hook: Callable[[type, Any], Any] | None = None
 ) -> msgspec.msgpack.Decoder[T]:
     """The decoder for values of this type; every call for a type must pass the same hook."""
-    decoder = _msgpack.get(kind)
+    decoder = _msgpack_decoders.get(kind)
     if decoder is None:
-        with _making:
-            decoder = _msgpack.get(kind) or msgspec.msgpack.Decoder(kind, dec_hook=dec_hook)
-            _msgpack[kind] = decoder
+        with _creation_lock:
+            decoder = _msgpack_decoders.get(kind) or msgspec.msgpack.Decoder(
+                kind, dec_hook=dec_hook
+            )
+            _msgpack_decoders[kind] = decoder
     return decoder
 
 
 def json_decoder(kind: type[T]) -> msgspec.json.Decoder[T]:
-    """See :func:`msgpack_decoder`."""
-    decoder = _json.get(kind)
+    """The JSON decoder for values of this type."""
+    decoder = _json_decoders.get(kind)
     if decoder is None:
-        with _making:
-            decoder = _json[kind] = _json.get(kind) or msgspec.json.Decoder(kind)
+        with _creation_lock:
+            decoder = _json_decoders[kind] = _json_decoders.get(kind) or msgspec.json.Decoder(kind)
     return decoder

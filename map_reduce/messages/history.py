@@ -4,12 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-from map_reduce.messages.base import (
-    ClientRequest,
-    Count,
-    NodeRequest,
-    Response,
-)
+from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response
 from map_reduce.messages.jobs import Figures, Progress
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.timeline import Timeline

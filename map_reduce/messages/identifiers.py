@@ -1,4 +1,4 @@
-"""Identifiers on the ring, addresses and members that have them, arcs between them; and digests.
+"""The values that identify nodes and blocks: ring identifiers, addresses and digests.
 
 The ring is the circle 0 … 2**160 - 1 (Stoica et al., SIGCOMM 2001, section 4.2).
 :func:`identifier_of` is the only way from a name to an :data:`Identifier`, so nothing is hashed

@@ -1,4 +1,4 @@
-"""Name a job's blocks, and find all names of a job.
+"""The names of a job's blocks.
 
 All names begin with the job's id, so the blocks can be deleted together. Blocks that are needed
 only while the job runs have their own prefixes. The specification's name is the id itself, so its
@@ -86,7 +86,7 @@ def functions(job_id: str) -> str:
 
 
 def input_block(job_id: str, number: int, choice: int = 0) -> str:
-    """``choice`` selects one of the possible names of an input block (``ring/lookup.py``)."""
+    """``choice`` selects one of the possible names of an input block (``ring/placement.py``)."""
     return _chosen(f"{job_id}/input/{number}", choice)
 
 

@@ -2,20 +2,10 @@
 
 import msgspec
 
-from map_reduce.messages.base import (
-    ClientRequest,
-    NodeRequest,
-    Response,
-    Seconds,
-)
+from map_reduce.messages.base import ClientRequest, NodeRequest, Response, Seconds
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import Figures, Progress
-from map_reduce.messages.work import (
-    Failure,
-    Functions,
-    Sampled,
-    SampleWork,
-)
+from map_reduce.messages.work import Failure, Functions, Sampled, SampleWork
 
 
 class GetCluster(ClientRequest, frozen=True):

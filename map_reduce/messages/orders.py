@@ -5,23 +5,10 @@ The master sends *orders*, and the nodes send *reports*.
 
 import msgspec
 
-from map_reduce.messages.base import (
-    Busy,
-    Count,
-    Done,
-    No,
-    NodeRequest,
-    Response,
-)
+from map_reduce.messages.base import Busy, Count, Done, No, NodeRequest, Response
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import JobOver, NoJob
-from map_reduce.messages.work import (
-    AttemptId,
-    Outcome,
-    Rest,
-    Running,
-    StartAttempt,
-)
+from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, StartAttempt
 
 
 class Queued(Response, frozen=True):
@@ -96,7 +83,7 @@ class JobAdopted(Response, frozen=True):
 
 
 class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """From the node that ran the attempt to the job's master. -> Done, JobOver, NoJob, Busy"""
+    """The outcome of an attempt, for the job's master. -> Done, JobOver, NoJob, Busy"""
 
     attempt: AttemptId
     epoch: int
@@ -117,7 +104,7 @@ class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """From a node that was busy when the job's master had work for it. -> as AttemptEnded"""
+    """The node has free slots again, after it had refused the master's work. -> as AttemptEnded"""
 
     job_id: str
     node: Member

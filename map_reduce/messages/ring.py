@@ -2,12 +2,7 @@
 
 import msgspec
 
-from map_reduce.messages.base import (
-    Bytes20,
-    ClientRequest,
-    NodeRequest,
-    Response,
-)
+from map_reduce.messages.base import Bytes20, ClientRequest, NodeRequest, Response
 from map_reduce.messages.identifiers import Address, Member
 
 
@@ -80,7 +75,7 @@ class HeardOf(NodeRequest, frozen=True):
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
-    """What a member itself has heard from another one."""
+    """A witness's report about a suspected member: its own last contact with it."""
 
     member: Member
     ago_s: float | None  # since the last sign of life of this incarnation; None: never
@@ -97,7 +92,10 @@ class Accounts(Response, frozen=True):
 
 
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
-    """A statement about a member; ``ring/view.py`` says which of two counts."""
+    """A gossiped statement that a member is alive or gone.
+
+    ``ring/view.py`` says which of two statements counts.
+    """
 
     member: Member
     version: int

@@ -78,7 +78,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):
-    """The rules that turn a file's bytes into records, for all code in ``map_reduce/inputs``.
+    """The rules that turn a file's bytes into records, for all code in ``map_reduce/readers``.
 
     For a whole file, they are the user's choices, and the file's first bytes determine the rest.
     For a part, they are complete.
@@ -157,8 +157,10 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
     def of(cls, texts: Sequence[FileText]) -> "FileTexts":
         """A split of whole files, which all have one format and storage."""
         first, last = min(text.path for text in texts), max(text.path for text in texts)
-        alike = takewhile(lambda letters: letters[0] == letters[1], zip(first, last, strict=False))
-        prefix = first[: len(list(alike))]
+        common_letters = takewhile(
+            lambda letters: letters[0] == letters[1], zip(first, last, strict=False)
+        )
+        prefix = first[: len(list(common_letters))]
         files = (
             SmallFile(
                 text.path[len(prefix) :],
@@ -168,7 +170,7 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
             )
             for text in texts
         )
-        return cls(prefix, "", "", tuple(files), _of_file(texts[0], "", SmallFile("", 0, 0)))
+        return cls(prefix, "", "", tuple(files), _split_for_file(texts[0], "", SmallFile("", 0, 0)))
 
     def texts(self) -> Iterator[FileText]:
         """Each file as its own split."""
@@ -176,10 +178,10 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
         if common is None:
             common = FileText("", 0, 0, 0, 0, 0, TextFormat(self.encoding, self.errors))
         for file in self.files:
-            yield _of_file(common, self.prefix + file.name, file)
+            yield _split_for_file(common, self.prefix + file.name, file)
 
 
-def _of_file(text: FileText, path: str, file: SmallFile) -> FileText:
+def _split_for_file(text: FileText, path: str, file: SmallFile) -> FileText:
     """The split of another whole file of the same kind."""
     return msgspec.structs.replace(
         text,

@@ -1,4 +1,4 @@
-"""The tally: what an attempt reports about the user's code, such as counters and skipped records."""
+"""The tally of an attempt: what it reports about the user's code, such as its counters."""
 
 import msgspec
 
@@ -55,12 +55,12 @@ def furthest(*suspects: Suspect) -> Suspect:
 
 
 class Skipping(msgspec.Struct, frozen=True, array_like=True):
-    """For an attempt of a job in which bad records can be left out.
+    """Which bad records an attempt may skip.
 
     ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
     earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
-    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other nodes could
-    run the task.
+    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
+    nodes could run the task.
     """
 
     left: int = -1

@@ -2,10 +2,7 @@
 
 import msgspec
 
-from map_reduce.messages.base import (
-    ClientRequest,
-    Response,
-)
+from map_reduce.messages.base import ClientRequest, Response
 from map_reduce.messages.identifiers import Address
 
 SPANS_MAX = 4_000

@@ -20,7 +20,8 @@ the longer it waits, and different nodes can decide differently:
                                                                             helps
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
 
-``ring/detector.py`` explains how the times of the ring work together. Four of them are defaults of settings in ``server/configs.py``.
+``ring/detector.py`` explains how the times of the ring work together. Four of the times are
+defaults of settings in ``server/configs.py``.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ CLEAN_ROUNDS = 3
 """Rounds without a pause of its own after which a member can declare others dead again."""
 
 PAUSE_S_MIN = 2.0
+"""The lower limit of :func:`pause_s_max`."""
 
 TASKS_SILENT_S = 10.0
 """Seconds without a sign of life after which a master gives a node's attempts to others. Half of

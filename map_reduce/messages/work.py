@@ -147,9 +147,9 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
         rows = []
         for source in sources:
             node = source.node
-            if (found := known.get(id(node))) is None:
-                found = known[id(node)] = node, places.setdefault(node, len(places))
-            rows.append((found[1], source.name, source.offset, source.length_bytes))
+            if (entry := known.get(id(node))) is None:
+                entry = known[id(node)] = node, places.setdefault(node, len(places))
+            rows.append((entry[1], source.name, source.offset, source.length_bytes))
         prefix = rows[0][1][: rows[0][1].rfind("/") + 1] if rows else ""
         if not all(name.startswith(prefix) for _, name, _, _ in rows):
             prefix = ""
@@ -170,7 +170,8 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split and reduce it at once: the only task of a small job.
 
     If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many ``partitions``.
+    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many
+    ``partitions``.
     """
 
     split: Split
@@ -268,6 +269,8 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The part of the result that a reduce attempt has made."""
+
     part: OutputPart
     counts: Counts
     tally: Tally = Tally()
@@ -290,8 +293,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and so not
-    checked for such errors."""
+    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
+    so not checked for such errors."""
 
     failure: Failure
     retry: bool
@@ -306,6 +309,8 @@ Outcome = MapOutput | ReduceOutput | Checked | Sampled | Failed
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of a running attempt."""
+
     attempt: AttemptId
     records: int
     bytes_in: int

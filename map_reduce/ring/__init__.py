@@ -2,10 +2,14 @@
 
 Read in this order::
 
-    view.py          which members are in the ring, as far as one member knows; gossip
-    member.py        what one member knows of its place, and how it answers; join, stabilize, adopt,
-                     leave, reunite; pings, gossip, questions about suspects
-    lookup.py        the owner of an identifier, and of many blocks; the place of a joiner
-    invariants.py    what must always hold; tests, simulator and status check it
-    service.py       runs the ring on a node
+    member.py           the protocol of one member: join, stabilize, rectify, leave, reunite
+    successors.py       the rules of a successor list
+    join.py             how a joining node finds its place
+    lookup.py           the owner of an identifier; ``fingers.py`` has shortcuts for large rings
+    detector.py         which members are suspected or dead
+    view.py             the known members, spread by gossip; ``acquaintances.py`` adds lost ones
+    service.py          runs a member on a node
+    placement.py        which members store a block
+    survey.py           lists the members of a healthy ring; ``census.py`` those of a broken one
+    invariants.py       what must always hold; tests, simulators and ``map-reduce ring`` check it
 """

@@ -14,16 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.messages.identifiers import (
-    Address,
-    Member,
-)
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.ring.view import MEMBERS_MAX, MembershipView
 
 REMEMBERED_MAX = 8
 """Remembered dropped members, at most; the same for seeds."""
 
-GOLDEN = 0.6180339887498949
+GOLDEN_RATIO = 0.6180339887498949
 """Steps of this part of a list soon come near every place in it, and repeat none for long."""
 
 
@@ -35,7 +32,7 @@ class Acquaintances:
         self.members = MembershipView(me, members_max)
         self._dropped: dict[Address, None] = {}
         self._seeds: dict[Address, None] = {}
-        self._turn = 0
+        self._remembered_index = 0
         self._step = me.identifier & 0xFFFF  # each member visits the others in a different order
 
     def view(self) -> tuple[Member, ...]:
@@ -54,15 +51,15 @@ class Acquaintances:
         if not (living := self.members.living()):
             return None
         self._step += 1
-        return living[int(self._step * GOLDEN * len(living)) % len(living)]
+        return living[int(self._step * GOLDEN_RATIO * len(living)) % len(living)]
 
     def remember_dropped(self, member: Member) -> None:
-        _bounded(self._dropped, member.address)
+        _remember(self._dropped, member.address)
 
     def remember_seeds(self, seeds: Iterable[Address]) -> None:
         for seed in seeds:
             if seed != self._me.address:
-                _bounded(self._seeds, seed)
+                _remember(self._seeds, seed)
 
     def remembered(self) -> tuple[Address, ...]:
         return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
@@ -70,11 +67,11 @@ class Acquaintances:
     def next_remembered(self) -> Address | None:
         if not (remembered := self.remembered()):
             return None
-        self._turn += 1
-        return remembered[self._turn % len(remembered)]
+        self._remembered_index += 1
+        return remembered[self._remembered_index % len(remembered)]
 
 
-def _bounded(addresses: dict[Address, None], address: Address) -> None:
+def _remember(addresses: dict[Address, None], address: Address) -> None:
     addresses.pop(address, None)
     addresses[address] = None
     if len(addresses) > REMEMBERED_MAX:

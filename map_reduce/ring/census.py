@@ -22,7 +22,7 @@ ASKS_MAX = 10_000
 """Nodes asked in one census."""
 
 MEMBER = "member"
-"""The standing of a node that is in the ring."""
+"""The value of ``Place.standing`` for a node that is in the ring."""
 
 
 class Silent(NamedTuple):
@@ -76,23 +76,23 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
             continue
         places[reply.member.address] = reply  # not ``address``, which can be an alias
         seen.add(reply.member.address)
-        named = [*(member.address for member in _counted_on(reply)), *reply.contacts]
-        news = [each for each in dict.fromkeys(named) if each not in seen]
-        seen.update(news)
-        waiting.extend(news)
-    found = tuple(sorted(places.values(), key=lambda place: place.member.identifier))
-    return Census(found, _silent(found, failures))
+        named = [*(member.address for member in _list_neighbours(reply)), *reply.contacts]
+        unseen = [other for other in dict.fromkeys(named) if other not in seen]
+        seen.update(unseen)
+        waiting.extend(unseen)
+    ordered = tuple(sorted(places.values(), key=lambda place: place.member.identifier))
+    return Census(ordered, _find_silent(ordered, failures))
 
 
-def _counted_on(place: Place) -> tuple[Member, ...]:
+def _list_neighbours(place: Place) -> tuple[Member, ...]:
     if place.standing != MEMBER:
         return ()
     return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
 
 
-def _silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[Silent, ...]:
+def _find_silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[Silent, ...]:
     answered = {place.member for place in places}
-    named = dict.fromkeys(member for place in places for member in _counted_on(place))
+    named = dict.fromkeys(member for place in places for member in _list_neighbours(place))
     return tuple(
         Silent(member, failures.get(member.address, "it has been restarted since"))
         for member in sorted(named, key=lambda member: member.identifier)

@@ -7,10 +7,10 @@ there are two verdicts:
 - **suspect**: the last request failed. Lookups avoid a suspect at once, which costs nothing.
 - **dead**: only dead members leave successor lists. All of this must be true:
 
-  1. ``failures_min`` requests in a row failed;   2. no sign of life arrived, *by any path*, for
-as long as :meth:`patience_s` says;   3. two other members cannot reach it either (one, in a
-ring of three; none, in a ring of two);   4. this process itself was not stopped recently
-(below).
+  1. ``failures_min`` requests in a row failed;
+  2. no sign of life arrived, *by any path*, for as long as :meth:`Detector.patience_s` says;
+  3. two other members cannot reach it either (one in a ring of three, none in a ring of two);
+  4. this process itself was not stopped recently.
 
 Any reply or request of the member, even "busy" or "no", is a sign of life and ends both
 verdicts. Two facts are final for one incarnation: a *later* incarnation answered at its
@@ -20,7 +20,7 @@ address, or the member said that it leaves.
 that is asked pings the suspect and passes the answer on. Our handlers never make a remote call.
 So the observer asks a few others when *they* last heard from the suspect (:meth:`account`).
 They answer at once from memory, and ping the suspect in their next round, so a round later they
-have fresh evidence. A member reports only messages that it received itself, so hearsay cannot
+have fresh evidence. A member reports only messages that it received itself, so rumours cannot
 circulate. A report of life restarts the silence; a report of failure is a **confirmation**.
 
 **Patience** (Lifeguard, Dadgar et al. 2018). If the connections of the observer and of all
@@ -70,7 +70,7 @@ CLOCK_ERROR = 0.05
 """Largest relative difference between the rates of two clocks, thus the error of reported ages."""
 
 
-class _Doubt(msgspec.Struct):
+class _Suspicion(msgspec.Struct):
     """The evidence against one suspected member."""
 
     since_s: float
@@ -81,14 +81,14 @@ class _Doubt(msgspec.Struct):
 
 
 class Detector:
-    """Judges by the outcomes of ordinary requests, and by the reports of other members.
+    """Detects failed members from the outcomes of ordinary requests and the reports of others.
 
     Args:
         now_s: monotonic seconds.
         dead_after_s: how long a member's connections must have been refused, at least.
         silence_s: how long a member must have been silent, at least.
         failures_min: how many requests in a row must have failed, at least.
-        confirmations: number of other members that must confirm a death; see ``messages/timeouts.py``.
+        confirmations: number of other members that must confirm a death.
         pause_s_max: a longer gap between two signs that this process runs is a pause. It must
             exceed the longest quiet time in normal running: the interval of ticks plus one timeout.
         others: returns the other members of the ring that are known and not believed dead.
@@ -115,31 +115,35 @@ class Detector:
         self._ticks_until_verdicts = 0
         self._ran_at_s = now_s()
         self._ill_health = 0
-        self._faltered = False
-        self._doubts: dict[Member, _Doubt] = {}
+        self._health_was_lowered = False
+        self._suspicions: dict[Member, _Suspicion] = {}
         self._abstaining: dict[Member, None] = {}
-        self._heard: dict[Member, float] = {}  # the time of the last sign of life
+        self._last_contact_s: dict[Member, float] = {}  # the time of the last sign of life
         self._alone_since_s: float | None = None  # the first failure after the last sign of life
         self._ended: dict[Address, int] = {}  # the last incarnation that has certainly ended
 
     def tick(self) -> Collection[Member]:
         """Begin a round: note that this process runs, and return the newly dead members."""
-        self._running()
+        self._note_own_activity()
         self._ticks_until_verdicts = max(0, self._ticks_until_verdicts - 1)
-        if not self._faltered:
+        if not self._health_was_lowered:
             self._ill_health = max(0, self._ill_health - 1)
-        self._faltered = False
-        dead = [member for member, doubt in self._doubts.items() if self._judges(member, doubt)]
+        self._health_was_lowered = False
+        dead = [
+            member
+            for member, suspicion in self._suspicions.items()
+            if self._should_declare_dead(member, suspicion)
+        ]
         for member in dead:
-            self._doubts[member].dead = True
+            self._suspicions[member].dead = True
         return dead
 
-    def _judges(self, member: Member, doubt: _Doubt) -> bool:
+    def _should_declare_dead(self, member: Member, suspicion: _Suspicion) -> bool:
         """Whether to declare the member dead."""
-        silent_s = self._now_s() - doubt.since_s
+        silent_s = self._now_s() - suspicion.since_s
         return (
-            not doubt.dead
-            and doubt.failures >= self._failures_min
+            not suspicion.dead
+            and suspicion.failures >= self._failures_min
             and silent_s >= self._dead_after_s
             and self.may_judge()
             and silent_s >= self.patience_s(member)
@@ -147,85 +151,85 @@ class Detector:
 
     def heard(self, member: Member) -> None:
         """Note a reply or a request of this incarnation."""
-        now_s = self._running()
-        if self._doubts:
-            self._doubts.pop(member, None)
-        if member not in self._heard:
-            self._has_ended(member.address, member.incarnation - 1)
-            _bound(self._heard)
-        self._heard[member] = now_s
+        now_s = self._note_own_activity()
+        if self._suspicions:
+            self._suspicions.pop(member, None)
+        if member not in self._last_contact_s:
+            self._mark_ended(member.address, member.incarnation - 1)
+            _evict_oldest(self._last_contact_s)
+        self._last_contact_s[member] = now_s
         self._alone_since_s = None
 
     def failed(self, member: Member, *, refused: bool = False) -> None:
         """Note a failed request; ``refused``: no process listens at the member's address."""
-        now_s = self._running()
-        if (doubt := self._doubts.get(member)) is None:
-            _bound(self._doubts)
-            doubt = self._doubts[member] = _Doubt(now_s)
+        now_s = self._note_own_activity()
+        if (suspicion := self._suspicions.get(member)) is None:
+            _evict_oldest(self._suspicions)
+            suspicion = self._suspicions[member] = _Suspicion(now_s)
         if self._alone_since_s is None:
             self._alone_since_s = now_s
-        doubt.failures += 1
-        doubt.refusals = doubt.refusals + 1 if refused else 0
+        suspicion.failures += 1
+        suspicion.refusals = suspicion.refusals + 1 if refused else 0
 
     def left(self, member: Member) -> None:
         """Note that the member said that it leaves, or that it is in no ring. Final."""
-        self._has_ended(member.address, member.incarnation)
+        self._mark_ended(member.address, member.incarnation)
 
-    def told(self, by: Member, account: Account) -> None:
+    def told(self, witness: Member, account: Account) -> None:
         """Note what another member reports about a member."""
-        self._abstaining.pop(by, None)
+        self._abstaining.pop(witness, None)
         member = account.member
         if account.ended:
-            self._has_ended(member.address, member.incarnation)
-        if (doubt := self._doubts.get(member)) is None:
+            self._mark_ended(member.address, member.incarnation)
+        if (suspicion := self._suspicions.get(member)) is None:
             return
         ago_s = math.inf if account.ago_s is None else account.ago_s * (1 + CLOCK_ERROR)
         alive_s = self._now_s() - ago_s
-        if alive_s > doubt.since_s:  # another member heard from it after it fell silent here
-            self._doubts[member] = _Doubt(alive_s)
+        if alive_s > suspicion.since_s:  # another member heard from it after it fell silent here
+            self._suspicions[member] = _Suspicion(alive_s)
         elif account.failing:
-            doubt.confirmed[by.address] = account.refused
+            suspicion.confirmed[witness.address] = account.refused
         else:
-            doubt.confirmed.pop(by.address, None)
+            suspicion.confirmed.pop(witness.address, None)
 
-    def abstains(self, by: Member) -> None:
+    def abstains(self, witness: Member) -> None:
         """A member that was asked about a suspect is in no ring itself, and cannot tell."""
-        _bound(self._abstaining)
-        self._abstaining[by] = None
+        _evict_oldest(self._abstaining)
+        self._abstaining[witness] = None
 
     def refuted(self, member: Member) -> None:
         """Others say that the member lives, after it was called dead."""
-        if member in self._doubts:
-            self._doubts[member] = _Doubt(self._now_s())
+        if member in self._suspicions:
+            self._suspicions[member] = _Suspicion(self._now_s())
 
     def missed(self) -> None:
         """A member did not answer about a suspect, or this member was called dead."""
-        self._falter()
+        self._lower_health()
 
     def account(self, member: Member) -> Account:
         """Return what this member reports to others about a member."""
-        heard_s = self._heard.get(member)
-        doubt = self._doubts.get(member)
+        heard_s = self._last_contact_s.get(member)
+        suspicion = self._suspicions.get(member)
         return Account(
             member=member,
             ago_s=None if heard_s is None else max(0.0, self._now_s() - heard_s),
-            failing=doubt is not None and doubt.failures > 0,
-            refused=doubt is not None and doubt.refusals > 0,
+            failing=suspicion is not None and suspicion.failures > 0,
+            refused=suspicion is not None and suspicion.refusals > 0,
             ended=self.ended(member),
         )
 
     def heard_s(self, member: Member) -> float | None:
         """When the last sign of life of this incarnation came, by this process's clock."""
-        return self._heard.get(member)
+        return self._last_contact_s.get(member)
 
     def silent_since_s(self, member: Member) -> float | None:
         """When the member was first found silent; None if it is not suspected."""
-        doubt = self._doubts.get(member)
-        return None if doubt is None else doubt.since_s
+        suspicion = self._suspicions.get(member)
+        return None if suspicion is None else suspicion.since_s
 
     def doubted(self) -> tuple[Member, ...]:
         """The members that are suspected but not dead, the longest suspected first."""
-        return tuple(member for member, doubt in self._doubts.items() if not doubt.dead)
+        return tuple(member for member, suspicion in self._suspicions.items() if not suspicion.dead)
 
     def isolated(self) -> bool:
         """Whether the silence of all members shows that this member is cut off."""
@@ -239,7 +243,7 @@ class Detector:
 
     def suspects(self, member: Member) -> bool:
         """Whether to prefer other members; true of dead members too."""
-        if member in self._doubts:
+        if member in self._suspicions:
             return True
         return self._ended.get(member.address, -1) >= member.incarnation  # hottest path: no call
 
@@ -247,13 +251,13 @@ class Detector:
         """Whether the ring may drop the member."""
         if self._ended.get(member.address, -1) >= member.incarnation:
             return True
-        if not self._doubts:
+        if not self._suspicions:
             return False
-        doubt = self._doubts.get(member)
-        return doubt is not None and doubt.dead and self.may_judge()
+        suspicion = self._suspicions.get(member)
+        return suspicion is not None and suspicion.dead and self.may_judge()
 
     def living(self, members: Iterable[Member]) -> list[Member]:
-        if self._doubts:
+        if self._suspicions:
             return [member for member in members if not self.dead(member)]
         ended = self._ended
         return [m for m in members if ended.get(m.address, -1) < m.incarnation]
@@ -268,15 +272,15 @@ class Detector:
 
         Infinite while other members that answer could confirm the death and have not.
         """
-        doubt = self._doubts[suspect]
+        suspicion = self._suspicions[suspect]
         view = self._others()
         others = len(view) - (suspect in view)
         wanted = min(self._confirmations, others)
-        confirmed = len(doubt.confirmed)
-        if confirmed < wanted and confirmed < self._answering(view, suspect, wanted):
+        confirmed = len(suspicion.confirmed)
+        if confirmed < wanted and confirmed < self._count_witnesses(view, suspect, wanted):
             return math.inf
         health = 1 + self._ill_health
-        if doubt.refusals >= self._failures_min and all(doubt.confirmed.values()):
+        if suspicion.refusals >= self._failures_min and all(suspicion.confirmed.values()):
             return self._dead_after_s * health
         silence_s = max(self._silence_s, SILENCE_S_PER_LOG10 * math.log10(others + 2))
         if confirmed < wanted:
@@ -284,36 +288,36 @@ class Detector:
             silence_s *= UNCONFIRMED_FACTOR - (UNCONFIRMED_FACTOR - 1) * share
         return silence_s * health
 
-    def _answering(self, view: Collection[Member], suspect: Member, upto: int) -> int:
+    def _count_witnesses(self, view: Collection[Member], suspect: Member, upto: int) -> int:
         """Count the other members of the view that could confirm the death, up to ``upto``."""
         known = (member for member in view if member != suspect)
-        able = (m for m in known if m not in self._doubts and m not in self._abstaining)
+        able = (m for m in known if m not in self._suspicions and m not in self._abstaining)
         return sum(1 for _ in islice(able, upto))
 
-    def _running(self) -> float:
+    def _note_own_activity(self) -> float:
         """Note that this process runs, and return the time."""
         now_s = self._now_s()
         gap_s = now_s - self._ran_at_s
         if gap_s > self._pause_s_max / 2:
-            self._falter()
+            self._lower_health()
             if gap_s > self._pause_s_max:
-                self._doubts.clear()
+                self._suspicions.clear()
                 self._alone_since_s = None
                 self._ticks_until_verdicts = CLEAN_ROUNDS + 1  # this tick is not clean
         self._ran_at_s = now_s
         return now_s
 
-    def _falter(self) -> None:
+    def _lower_health(self) -> None:
         self._ill_health = min(ILL_HEALTH_MAX, self._ill_health + 1)
-        self._faltered = True
+        self._health_was_lowered = True
 
-    def _has_ended(self, address: Address, incarnation: int) -> None:
+    def _mark_ended(self, address: Address, incarnation: int) -> None:
         if incarnation > self._ended.get(address, -1):
-            _bound(self._ended)
+            _evict_oldest(self._ended)
             self._ended[address] = incarnation
 
 
-def _bound(known: dict[Any, Any]) -> None:
+def _evict_oldest(known: dict[Any, Any]) -> None:
     """Make room for one more entry: delete the oldest."""
     if len(known) >= ADDRESSES_MAX:
         del known[next(iter(known))]

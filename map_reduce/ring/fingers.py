@@ -10,13 +10,7 @@ Fingers only make lookups shorter; a wrong one costs a detour.
 
 from __future__ import annotations
 
-from map_reduce.messages.identifiers import (
-    RING_BITS,
-    RING_SIZE,
-    Identifier,
-    Member,
-    distance,
-)
+from map_reduce.messages.identifiers import RING_BITS, RING_SIZE, Identifier, Member, distance
 
 
 class Fingers:

@@ -20,7 +20,7 @@ With a perfect failure detector, R1 to R7 hold after every step. With a real one
 times, R1 to R5 hold *eventually*: once faults stop and all verdicts are true, the ring becomes
 ideal (:func:`flaws`) within a bounded number of rounds.
 
-R6 and R7 are about steps, not states: ``simulation/judge.py`` checks them.
+R6 and R7 are about steps, not states: the simulator's judge checks them.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ def ring_of(states: Collection[Neighbours]) -> RingStates:
 
 
 def without_live_successor(ring: RingStates) -> list[str]:
-    """R1."""
+    """Check R1: every member has a live successor."""
     return [
-        f"R1: no successor of {state.member} is live: {_named(state.successors)}"
+        f"R1: no successor of {state.member} is live: {_format_members(state.successors)}"
         for state in ring.values()
         if best_successor(ring, state) is None
     ]
 
 
 def disordered_lists(ring: RingStates) -> list[str]:
-    """R2."""
-    wrong = []
+    """Check R2: every successor list runs strictly clockwise."""
+    violations = []
     for state in ring.values():
         if state.successors == (state.member,):
             continue
@@ -59,13 +59,15 @@ def disordered_lists(ring: RingStates) -> list[str]:
         steps = pairwise(chain[1:])
         ordered = all(between(chain[0].identifier, a.identifier, b.identifier) for a, b in steps)
         if not ordered or any(m.identifier == chain[0].identifier for m in chain[1:]):
-            wrong.append(f"R2: the list of {state.member} is disordered: {_named(chain[1:])}")
-    return wrong
+            violations.append(
+                f"R2: the list of {state.member} is disordered: {_format_members(chain[1:])}"
+            )
+    return violations
 
 
 def rings(ring: RingStates) -> list[list[Member]]:
     """Every cycle of best successors."""
-    found: list[list[Member]] = []
+    cycles: list[list[Member]] = []
     seen: dict[Member, int] = {}
     for number, start in enumerate(ring):
         path: list[Member] = []
@@ -75,19 +77,21 @@ def rings(ring: RingStates) -> list[list[Member]]:
             path.append(at)
             at = best_successor(ring, ring[at])
         if at is not None and seen[at] == number:
-            found.append(path[path.index(at) :])
-    return found
+            cycles.append(path[path.index(at) :])
+    return cycles
 
 
 def not_one_ring(ring: RingStates) -> list[str]:
-    """R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
+    """Check R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
     if not ring:
         return []
     cycles = rings(ring)
     if len(cycles) != 1:
-        return [f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_named, cycles))]
+        return [
+            f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_format_members, cycles))
+        ]
     if (windings := _windings(cycles[0])) != 1:
-        return [f"R3: the ring goes round {windings} times: {_named(cycles[0])}"]
+        return [f"R3: the ring goes round {windings} times: {_format_members(cycles[0])}"]
     return []
 
 
@@ -100,11 +104,11 @@ def _windings(cycle: Sequence[Member]) -> int:
 
 
 def principals(
-    ring: RingStates, on_their_way: Iterable[tuple[Member, Sequence[Member]]] = ()
+    ring: RingStates, in_flight: Iterable[tuple[Member, Sequence[Member]]] = ()
 ) -> frozenset[Member]:
     """Members that no adjacent pair of any member's [self] + list skips.
 
-    ``on_their_way``: lists in answers that have not arrived yet, each with its receiver. Such a
+    ``in_flight``: lists in answers that have not arrived yet, each with its receiver. Such a
     list can bring back a pair that its sender has already replaced.
 
     A member that is alone has the pair (self, self) and skips all others, so a joiner that is not
@@ -116,7 +120,7 @@ def principals(
     # Each pair skips a run of ``ordered``; ``changes`` counts the runs that begin and end there.
     changes = [0] * (len(ordered) + 1)
     lists = [(state.member, state.successors) for state in ring.values()]
-    for owner, chain in (*lists, *on_their_way):
+    for owner, chain in (*lists, *in_flight):
         # A pair with an earlier incarnation skips the member at its place, except at a list's end.
         named = [m for m in chain[:-1] if places.get(m.identifier, m) == m]
         named += chain[-1:]
@@ -143,15 +147,16 @@ def flaws(ring: RingStates, successors_max: int) -> list[str]:
     clockwise = sorted(ring, key=lambda m: m.identifier)
     length = min(successors_max, len(clockwise) - 1)
     twice = clockwise + clockwise[:length]
-    wrong = []
+    violations = []
     for i, member in enumerate(clockwise):
         ideal = tuple(twice[i + 1 : i + 1 + length]) or (member,)
         state = ring[member]
         if state.successors != ideal:
-            wrong.append(f"{member} has successors {_named(state.successors)}, not {_named(ideal)}")
+            actual = _format_members(state.successors)
+            violations.append(f"{member} has successors {actual}, not {_format_members(ideal)}")
         if state.predecessor != (expected := clockwise[i - 1]):
-            wrong.append(f"{member} has predecessor {state.predecessor}, not {expected}")
-    return wrong
+            violations.append(f"{member} has predecessor {state.predecessor}, not {expected}")
+    return violations
 
 
 def is_ideal(ring: RingStates, successors_max: int) -> bool:
@@ -163,5 +168,5 @@ def best_successor(ring: RingStates, state: Neighbours) -> Member | None:
     return next((member for member in state.successors if member in ring), None)
 
 
-def _named(members: Collection[Member]) -> str:
+def _format_members(members: Collection[Member]) -> str:
     return " ".join(map(str, members)) or "nobody"

@@ -16,16 +16,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from map_reduce.errors import ClusterError, Refused, Unreachable
-from map_reduce.messages import (
-    Busy,
-    GetNeighbours,
-    Neighbours,
-)
-from map_reduce.messages.identifiers import (
-    Address,
-    Member,
-    between,
-)
+from map_reduce.messages import Busy, GetNeighbours, Neighbours
+from map_reduce.messages.identifiers import Address, Member, between
 from map_reduce.ring.lookup import lookup
 from map_reduce.transport import Ask, Procedure
 
@@ -52,26 +44,26 @@ def find_place(me: Member, seeds: Sequence[Address]) -> Procedure[Gap]:
         Refused: the ring is busy or changing at that place. Trying again later can help.
     """
     owner = (yield from lookup(me.identifier, seeds))[0]
-    at = yield from _neighbours_of(owner)
+    at = yield from _ask_neighbours(owner)
     before = at.predecessor
     if before is not None and before.address not in (me.address, owner.address):
         try:
-            at = yield from _neighbours_of(before)
+            at = yield from _ask_neighbours(before)
         except Unreachable:  # go round from the owner again, since its first answer is old
-            at = yield from _neighbours_of(owner)
+            at = yield from _ask_neighbours(owner)
     for _ in range(STEPS_MAX):
         successors = tuple(s for s in at.successors if s.address != me.address)
         head = successors[0] if successors else at.member
         if between(at.member.identifier, me.identifier, head.identifier):
             return Gap(at.member, successors or (at.member,))
-        at = yield from _neighbours_of(head)
+        at = yield from _ask_neighbours(head)
     raise Refused(
         f"{me} found no place in the ring within {STEPS_MAX} steps, last at {at.member}; "
         "the ring is changing, try again in a few seconds"
     )
 
 
-def _neighbours_of(peer: Member) -> Procedure[Neighbours]:
+def _ask_neighbours(peer: Member) -> Procedure[Neighbours]:
     """Ask the peer for its neighbours.
 
     Raises:

@@ -39,23 +39,8 @@ from bisect import insort
 from collections.abc import Iterable, Sequence
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import (
-    FindSuccessor,
-    No,
-    Ping,
-    Pong,
-    Route,
-    WrongCluster,
-    identifier_bytes,
-)
-from map_reduce.messages.identifiers import (
-    RING_SIZE,
-    Address,
-    Identifier,
-    Member,
-    distance,
-    in_arc,
-)
+from map_reduce.messages import FindSuccessor, No, Ping, Pong, Route, WrongCluster, identifier_bytes
+from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance, in_arc
 from map_reduce.transport import Ask, Procedure
 
 ASKS_MAX = 64
@@ -64,7 +49,7 @@ ASKS_MAX = 64
 SMALL_RING_MAX = 16
 """Largest ring in which every member's list names all others."""
 
-NAMED_MAX = 6
+LISTED_FAILURES_MAX = 6
 """Failed members that an error message lists, at most."""
 
 
@@ -89,14 +74,14 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
                 search.answered(peer, reply.members)
             else:
                 search.failed(peer, describe_refusal(reply))
-        if (owner := search.squeezed()) is not None:
+        if (owner := search.find_owner()) is not None:
             if isinstance(owner, Member):
-                return (owner, *search.behind(owner))
+                return (owner, *search.successors_of(owner))
             pong = yield Ask(owner, Ping())  # of a seed, only the address is known
             if isinstance(pong, Pong):
-                return (pong.member, *search.behind(pong.member))
+                return (pong.member, *search.successors_of(pong.member))
             search.failed(owner, describe_refusal(pong))
-    raise Unreachable(search.report())
+    raise Unreachable(search.format_error())
 
 
 def describe_refusal(reply: object) -> str:
@@ -115,13 +100,13 @@ class _Search:
         self._target = target
         self._end = Identifier(target - 1)
         self._start = [_address(peer) for peer in start]  # best first
-        self._named: dict[Address, Member | None] = {}
+        self._candidates: dict[Address, Member | None] = {}
         self._alive: list[tuple[int, Address]] = []  # not known to have failed, nearest first
         self._answers: dict[Address, tuple[Member, ...]] = {}
         self._failures: dict[Address, str] = {}
         for address in dict.fromkeys(self._start):
-            self._note(address, None)
-        self._name(peer for peer in start if isinstance(peer, Member))
+            self._add_address(address, None)
+        self._add_members(peer for peer in start if isinstance(peer, Member))
 
     def next(self) -> Member | Address | None:
         """The best peer not yet asked; None if all were asked, or ``ASKS_MAX``."""
@@ -130,37 +115,37 @@ class _Search:
         nearest_first = (address for _, address in self._alive)
         if not self._answers:
             nearest_first = (address for address in self._start if address not in self._failures)
-        elif self._spanned() and (after := self._after()) not in self._answers:
-            return self._named[after] or after
+        elif self._is_target_spanned() and (after := self._after()) not in self._answers:
+            return self._candidates[after] or after
         for address in nearest_first:
             if address not in self._answers:
-                return self._named[address] or address
+                return self._candidates[address] or address
         return None
 
     def answered(self, peer: Member | Address, members: tuple[Member, ...]) -> None:
         self._answers[_address(peer)] = members
-        self._name(members)
+        self._add_members(members)
 
     def failed(self, peer: Member | Address, why: str) -> None:
         address = _address(peer)
         self._failures[address] = why
-        self._alive.remove((self._away(address), address))
+        self._alive.remove((self._distance_to_target(address), address))
 
-    def squeezed(self) -> Member | Address | None:
+    def find_owner(self) -> Member | Address | None:
         """The owner, if no other member can own the target."""
         if not self._answers:
             return None
         after = self._after()
         if after not in self._answers or self._before() not in self._answers:
             return None
-        if not self._spanned() and not self._is_all_of_a_small_ring():
+        if not self._is_target_spanned() and not self._is_all_of_a_small_ring():
             return None
-        return self._named[after] or after
+        return self._candidates[after] or after
 
     def _is_all_of_a_small_ring(self) -> bool:
-        return len(self._answers) == len(self._alive) and len(self._named) <= SMALL_RING_MAX
+        return len(self._answers) == len(self._alive) and len(self._candidates) <= SMALL_RING_MAX
 
-    def _spanned(self) -> bool:
+    def _is_target_spanned(self) -> bool:
         """Whether a list that reaches over the target names a live member behind it."""
         for address, members in self._answers.items():
             for member in members:
@@ -170,14 +155,14 @@ class _Search:
                     return True
         return False
 
-    def behind(self, owner: Member) -> tuple[Member, ...]:
+    def successors_of(self, owner: Member) -> tuple[Member, ...]:
         """The successors of the owner, as the member before it named them."""
         before = self._before()
-        others = self._named.keys() - self._failures.keys() - {owner.address, before}
+        others = self._candidates.keys() - self._failures.keys() - {owner.address, before}
         named = [member for member in self._answers.get(before, ()) if member.address in others]
         return tuple(sorted(named, key=lambda m: distance(self._target, m.identifier)))
 
-    def _away(self, address: Address) -> int:
+    def _distance_to_target(self, address: Address) -> int:
         """Distance from the address to the target. An address at the target counts as behind it,
         hence the - 1; the farthest one is the nearest behind."""
         return (self._end - address.identifier) % RING_SIZE
@@ -189,32 +174,34 @@ class _Search:
     def _before(self) -> Address:
         return self._alive[0][1]
 
-    def report(self) -> str:
+    def format_error(self) -> str:
         """Text for an error message: the members asked, and the outcomes."""
-        if not self._named:
+        if not self._candidates:
             return "no owner found: no address is known"
         failures = [format_failure(address, why) for address, why in self._failures.items()]
-        told = "; ".join(failures[:NAMED_MAX])
-        if len(failures) > NAMED_MAX:
-            told += f"; and {len(failures) - NAMED_MAX} more"
-        answered = ", ".join(str(address) for address in list(self._answers)[:NAMED_MAX])
+        failed_text = "; ".join(failures[:LISTED_FAILURES_MAX])
+        if len(failures) > LISTED_FAILURES_MAX:
+            failed_text += f"; and {len(failures) - LISTED_FAILURES_MAX} more"
+        answered = ", ".join(str(address) for address in list(self._answers)[:LISTED_FAILURES_MAX])
         parts = [
-            part for part in (told, answered and f"no next node is known after: {answered}") if part
+            part
+            for part in (failed_text, answered and f"no next node is known after: {answered}")
+            if part
         ]
         return "no owner found; " + "; ".join(parts)
 
-    def _name(self, members: Iterable[Member]) -> None:
+    def _add_members(self, members: Iterable[Member]) -> None:
         for member in members:
-            if member.address not in self._named:
-                self._note(member.address, member)
+            if member.address not in self._candidates:
+                self._add_address(member.address, member)
                 continue
-            known = self._named[member.address]
+            known = self._candidates[member.address]
             if known is None or known.incarnation < member.incarnation:
-                self._named[member.address] = member
+                self._candidates[member.address] = member
 
-    def _note(self, address: Address, member: Member | None) -> None:
-        self._named[address] = member
-        insort(self._alive, (self._away(address), address))
+    def _add_address(self, address: Address, member: Member | None) -> None:
+        self._candidates[address] = member
+        insort(self._alive, (self._distance_to_target(address), address))
 
 
 def _address(peer: Member | Address) -> Address:

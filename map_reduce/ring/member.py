@@ -1,4 +1,4 @@
-"""One member of the ring: what it knows of its place, how it answers, and what it does.
+"""The Chord protocol of one member of the ring.
 
 Handlers (:class:`RingState`) answer at once from local state: they never wait and never ask other
 members. :class:`RingMember` has the member's own actions.
@@ -6,7 +6,7 @@ members. :class:`RingMember` has the member's own actions.
 Chord as first published can lose its ring (Zave, "Reasoning about identifier spaces: how to make
 Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its own names:
 
-- **join**: find the place, take the predecessor's list (``lookup.py``);
+- **join**: find the place, take the predecessor's list (``join.py``);
 - **stabilize**: ask the successor for its predecessor and list, and take over the list. If that
   predecessor is nearer, ask it too and make it the successor (**adopt**). Notify the successor;
 - **rectify** (on notify): make the notifier the predecessor if it is nearer than the current one,
@@ -15,11 +15,11 @@ Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its o
 
 Four rules keep the ring whole; without any one of them, the simulator finds a failure:
 
-1. a list is truncated before its owner, never padded (:func:`truncated`);
+1. a list is truncated before its owner, never padded (``successors.py``);
 2. a member is adopted only if it just answered itself, as the incarnation that was asked;
 3. one operation at a time changes the list; while it runs, GetNeighbours is answered with ``Busy``,
    because an unfinished list must not be copied;
-4. only dead members are dropped (``view.py``), and only from the head.
+4. only dead members are dropped (``detector.py``), and only from the head.
 
 Real clusters begin with one node and sometimes judge wrongly, so this differs from Zave's protocol:
 
@@ -44,13 +44,13 @@ One exception keeps small rings usable. If all but at most one member of the las
 lives after all, :meth:`RingMember.reunite` merges the two rings. So either of two nodes continues
 without the other.
 
-**Keeping in touch.** One round of :meth:`InTouch.probe`, besides stabilize's requests to the
+**Failure detection.** One round of :meth:`InTouch.probe`, besides stabilize's requests to the
 successor::
 
     ping      the predecessor; suspects of other members; while the successor is suspected, the
               next ones of the list, so that all deaths of a mass failure are found together
     gossip    with one member of the view in turn, with more while there is fresh news (``view.py``)
-    inquire   ask the members behind each suspect when they last heard from it (``view.py``)
+    inquire   ask the members behind each suspect when they last heard from it (``detector.py``)
 
 All members ask the same witnesses about one suspect. So only a few ping it, and they soon have
 evidence. They are asked as long as the suspicion lasts.
@@ -159,7 +159,10 @@ class Standing(Enum):
 
 
 class RingState:
-    """One incarnation's knowledge of the ring. See :class:`RingMember`."""
+    """One incarnation's knowledge of the ring, and its answers to requests.
+
+    :class:`RingMember` documents the arguments.
+    """
 
     def __init__(
         self,
@@ -222,7 +225,7 @@ class RingState:
         return in_arc(self.predecessor.identifier, identifier, self.me.identifier)
 
     @property
-    def _view_reaches_far(self) -> bool:
+    def _view_is_complete(self) -> bool:
         """Whether the view holds the whole ring, estimated from the density of the nearest members,
         or is full. A view that is still filling has gaps."""
         living = self.acquaintances.view()
@@ -265,9 +268,9 @@ class RingState:
         self._failed_this_round.add(member)
         self.detector.failed(member, refused=isinstance(error, NotListening))
         if self.believed_dead(member):
-            self._bury(member)
+            self._mark_gone(member)
 
-    def _bury(self, member: Member) -> None:
+    def _mark_gone(self, member: Member) -> None:
         """Record in the view that the member is dead or has left."""
         since_s = self.detector.silent_since_s(member)
         self.acquaintances.members.gone(
@@ -281,11 +284,13 @@ class RingState:
         """Take over sightings, except that a member lives if this one knows that it has ended. A
         member whose death is refuted gets its full patience again."""
         ended = self.detector.ended
-        believed = [told for told in sightings if told.gone or not ended(told.member)]
+        believed = [
+            sighting for sighting in sightings if sighting.gone or not ended(sighting.member)
+        ]
         if len(believed) < len(sightings):
-            for told in sightings:
-                if not told.gone and ended(told.member):
-                    self._bury(told.member)
+            for sighting in sightings:
+                if not sighting.gone and ended(sighting.member):
+                    self._mark_gone(sighting.member)
         for member in self.acquaintances.members.merge(
             believed, self._now_s(), self.detector.heard_s, news=news
         ):
@@ -302,15 +307,15 @@ class RingState:
             case Ping():
                 return Pong(self.me)
             case Gossip():
-                return self._gossip_back(message, sender)
+                return self._answer_gossip(message, sender)
             case Notify(member):
                 return self._rectify(member)
             case FindSuccessor(target):
                 return self._refusal() or self._route(Identifier(int.from_bytes(target, "big")))
             case HeardOf(members):
-                return self._tell_of(members)
+                return self._answer_inquiry(members)
             case Leaving():
-                return self._part_from(message)
+                return self._handle_leaving(message)
             case GetPlace():
                 return self._place()
             case _:
@@ -374,15 +379,15 @@ class RingState:
             self.predecessor = notifier
         return Done()
 
-    def _part_from(self, message: Leaving) -> Message:
+    def _handle_leaving(self, message: Leaving) -> Message:
         """Treat the leaving member as dead; stabilize then drops it."""
         self.detector.left(message.member)
-        self._bury(message.member)
+        self._mark_gone(message.member)
         named = (*message.successors, *([message.predecessor] if message.predecessor else []))
         self._learn(named)
         return Done()
 
-    def _tell_of(self, members: Iterable[Member]) -> Accounts:
+    def _answer_inquiry(self, members: Iterable[Member]) -> Accounts:
         """What this member itself has heard from ``members``. It will ping them, too, unless it is
         in no ring: then it can report only its own earlier incarnations."""
         accounts = []
@@ -399,7 +404,7 @@ class RingState:
                 self._asked_about[member] = None
         return Accounts(tuple(accounts))
 
-    def _gossip_back(self, message: Gossip, asker: Member | None) -> Gossiped:
+    def _answer_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
         """Take over the asker's news, and return what the asker does not know. See ``view.py``."""
         now_s = self._now_s()
         members = self.acquaintances.members
@@ -423,7 +428,7 @@ class RingState:
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
             return Route(True, (self.me, *listed[: self._successors_max]))
         seen: list[Member] = []
-        if self._view_reaches_far:
+        if self._view_is_complete:
             seen = self.detector.living(self.acquaintances.members.around(target))
         places = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
         known = [member for _, member in places]
@@ -446,11 +451,12 @@ class RingState:
 
 
 class InTouch(RingState):
-    """A member's own requests, except those that keep its place. See :class:`RingMember`."""
+    """Adds the requests that detect failures: pings, gossip, and inquiries about suspects."""
 
-    _suspect_turn = 0
+    _suspect_rotation = 0
 
     def probe(self) -> Procedure[None]:
+        """Run one round of failure detection."""
         if not self.joined:
             return
         asked_about = list(self._asked_about)[:PROBES_MAX]
@@ -473,9 +479,9 @@ class InTouch(RingState):
 
     def _gossip(self) -> Procedure[None]:
         members = self.acquaintances.members
-        for turn in range(PARTNERS_MAX):
+        for index in range(PARTNERS_MAX):
             partner = self.acquaintances.next_partner()
-            if partner is None or (turn and not members.has_fresh_news):
+            if partner is None or (index and not members.has_fresh_news):
                 return
             if partner in self._failed_this_round:
                 continue
@@ -491,11 +497,11 @@ class InTouch(RingState):
         suspects = [member for member in self.detector.doubted() if not self.believed_dead(member)]
         if not suspects:
             return
-        self._suspect_turn += 1
-        turn = self._suspect_turn % len(suspects)
-        at_sides = (*self.successors[:1], self.predecessor)
+        self._suspect_rotation += 1
+        index = self._suspect_rotation % len(suspects)
+        neighbours = (*self.successors[:1], self.predecessor)
         suspects = sorted(
-            suspects[turn:] + suspects[:turn], key=lambda member: member not in at_sides
+            suspects[index:] + suspects[:index], key=lambda member: member not in neighbours
         )
         questions: dict[Member, list[Member]] = {}
         for suspect in suspects[:SUSPECTS_MAX]:
@@ -505,7 +511,7 @@ class InTouch(RingState):
             reply = yield from self._ask(witness, HeardOf(tuple(questions[witness])))
             if isinstance(reply, Accounts):
                 for account in reply.accounts:
-                    self.detector.told(witness, account)
+                    self.detector.sighting(witness, account)
                 if len(reply.accounts) < len(questions[witness]):
                     self.detector.abstains(witness)
 
@@ -515,11 +521,11 @@ class InTouch(RingState):
         able = (m for m in behind if m != suspect and not self.suspects(m))
         return list(islice(able, WITNESSES))
 
-    def _noting(self, procedure: Procedure[T]) -> Procedure[T]:
+    def _track_contacts(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run the procedure, answer its requests to this member, and note which peers answered."""
-        return translated(procedure, self._noted)
+        return translated(procedure, self._ask_and_track)
 
-    def _noted(self, ask: Ask) -> Procedure[Message]:
+    def _ask_and_track(self, ask: Ask) -> Procedure[Message]:
         own = self.handle(ask.message) if ask.address == self.me.address else None
         try:
             reply = own if own is not None else (yield ask)
@@ -543,11 +549,11 @@ class InTouch(RingState):
         answered = reply.member if isinstance(reply, _NAMES_ITSELF) else peer
         self.heard_from(answered)
         if answered != peer:
-            self._bury(peer)
+            self._mark_gone(peer)
             return None  # another incarnation: the detector knows that this one has ended
         return reply
 
-    def _ask_place(self, peer: Member) -> Procedure[Neighbours | None]:
+    def _ask_neighbours(self, peer: Member) -> Procedure[Neighbours | None]:
         """The peer's neighbours, or None if it is busy, silent or in no ring."""
         reply = yield from self._ask(peer, GetNeighbours())
         if not isinstance(reply, Neighbours):
@@ -562,7 +568,7 @@ class InTouch(RingState):
             self._learn([reply.predecessor])
         return reply
 
-    def _tell(self, peer: Member, message: Message) -> Procedure[None]:
+    def _send(self, peer: Member, message: Message) -> Procedure[None]:
         yield from self._ask(peer, message)
 
     def _ping(self, peer: Member) -> Procedure[bool]:
@@ -582,16 +588,16 @@ class RingMember(InTouch):
         me: address and incarnation; a new incarnation is a new object.
         now_s: monotonic seconds, for the detector.
         successors_max: length of the successor list.
-        dead_after_s: refused connections after which a member may be called dead (``view.py``).
+        dead_after_s: refused connections after which a member may be called dead.
         silence_s: silence after which a member may be called dead.
-        pause_s_max: a longer gap between signs that this process runs is a pause (``view.py``);
+        pause_s_max: a longer gap between signs that this process runs is a pause (``detector.py``);
             more than the interval of ticks plus one request timeout.
         view_max: members in the view (``view.py``).
         detector: replaces the usual one.
     """
 
     _stabilized_place: tuple[Member | None, tuple[Member, ...]] = (None, ())
-    _reconnect_turn = 0
+    _reconnect_rotation = 0
     _reunite_s = REUNITE_S_MIN
     _next_reunion_s: float | None = None
     settled = False
@@ -626,12 +632,12 @@ class RingMember(InTouch):
         cannot be told finds this member dead later."""
         if not self.joined:
             return
-        farewell = Leaving(self.me, self.predecessor, self.successors)
+        leaving = Leaving(self.me, self.predecessor, self.successors)
         self.standing = Standing.LEFT
         sides = [self.predecessor, *self.successors[:1]]
         for peer in dict.fromkeys(side for side in sides if side not in (None, self.me)):
             assert peer is not None
-            yield from self._tell(peer, farewell)
+            yield from self._send(peer, leaving)
 
     def maintain(self) -> Procedure[None]:
         """Run one round. After an error the next round does what is left."""
@@ -655,7 +661,7 @@ class RingMember(InTouch):
             return
         self._failed_this_round.clear()
         for dead in self.detector.tick():
-            self._bury(dead)
+            self._mark_gone(dead)
             self.on_death(dead)
         self._stabilizing = True
         try:
@@ -677,7 +683,9 @@ class RingMember(InTouch):
         candidate = self._candidate()
         if candidate is not None and (yield from self._adopt(candidate)):
             return
-        view = self._neighbours() if self.alone else (yield from self._ask_place(self.successor))
+        view = (
+            self._neighbours() if self.alone else (yield from self._ask_neighbours(self.successor))
+        )
         if view is None:
             if self.believed_dead(self.successor):
                 yield from self._drop_successor()
@@ -691,7 +699,7 @@ class RingMember(InTouch):
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
         """Make the member the successor if it answers; return whether it did."""
-        view = yield from self._ask_place(nearer)
+        view = yield from self._ask_neighbours(nearer)
         if view is None:
             return False
         self._follow(view)
@@ -744,15 +752,15 @@ class RingMember(InTouch):
 
     def _reconnect(self) -> Procedure[None]:
         """While cut off, ask for a member that answers, to make it a candidate."""
-        view = yield from self._ask_place(self.successor)
+        view = yield from self._ask_neighbours(self.successor)
         if view is not None:
             self._follow(view)
             yield from self._notify_successor()
             return
         others = self._whole_ring or self.successors
-        self._reconnect_turn = (self._reconnect_turn + 1) % len(others)
-        yield from self._meet(others[self._reconnect_turn])
-        yield from self._seek_remembered()
+        self._reconnect_rotation = (self._reconnect_rotation + 1) % len(others)
+        yield from self._ping_candidate(others[self._reconnect_rotation])
+        yield from self._ask_remembered()
 
     def _last_resorts(self) -> list[Member]:
         """The members to ask if the whole list is dead, nearest clockwise first."""
@@ -771,7 +779,7 @@ class RingMember(InTouch):
 
     def _notify_successor(self) -> Procedure[None]:
         if not self.alone:
-            yield from self._tell(self.successor, Notify(self.me))
+            yield from self._send(self.successor, Notify(self.me))
         elif self.predecessor is not None and self.believed_dead(self.predecessor):
             self.predecessor = self.me  # a joiner died before it became the successor
 
@@ -779,7 +787,7 @@ class RingMember(InTouch):
         """Look up one finger, or none if the view holds the whole ring."""
         if not self.joined or self.alone or len(self.successors) < self._successors_max:
             return
-        if self._view_reaches_far and not self.acquaintances.members.is_full:
+        if self._view_is_complete and not self.acquaintances.members.is_full:
             self.fingers.clear()
             return
         start = self.fingers.next_start(self.successors[-1].identifier)
@@ -796,9 +804,9 @@ class RingMember(InTouch):
         """Look up this member from one remembered address. If another ring answers, this member's
         successor there becomes a candidate, and the two rings become one."""
         if self.joined:
-            yield from self._seek_remembered()
+            yield from self._ask_remembered()
 
-    def _seek_remembered(self) -> Procedure[None]:
+    def _ask_remembered(self) -> Procedure[None]:
         address = self.acquaintances.next_remembered()
         if address is None:
             return
@@ -810,9 +818,9 @@ class RingMember(InTouch):
         if isinstance(pong, Pong):  # pong.member was perhaps dropped by mistake
             self.heard_from(pong.member)
             self._learn([pong.member])
-        yield from self._meet(members[0])
+        yield from self._ping_candidate(members[0])
 
-    def _meet(self, member: Member) -> Procedure[None]:
+    def _ping_candidate(self, member: Member) -> Procedure[None]:
         """Make the member a candidate if it answers, even if it was believed dead."""
         if (yield from self._ping(member)):
             self._learn([member])
@@ -825,4 +833,4 @@ class RingMember(InTouch):
         """
         if self.owns(target):
             return self._route(target).members
-        return (yield from self._noting(lookup(target, [self.me])))
+        return (yield from self._track_contacts(lookup(target, [self.me])))

@@ -25,11 +25,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 
-from map_reduce.messages.identifiers import (
-    Identifier,
-    Member,
-    identifier_of,
-)
+from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 
 CHOICES = 4
 """Possible names of a block. Each costs one SHA-1 and no message. Over 200 nodes the fullest has

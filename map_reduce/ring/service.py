@@ -1,4 +1,4 @@
-"""Run a node's place in the ring: join, maintenance, lookups.
+"""Run the ring's protocol on a real node, with a lock and a transport.
 
 :class:`Ring` owns the RingMember: each step of a procedure and each answer runs under its lock, and
 the lock is never held while a peer is asked. Maintenance is one loop, so a member has at most one

@@ -16,10 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.messages.identifiers import (
-    Member,
-    between,
-)
+from map_reduce.messages.identifiers import Member, between
 
 
 def truncated(

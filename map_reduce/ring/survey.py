@@ -11,17 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import (
-    FindSuccessor,
-    Route,
-    identifier_bytes,
-)
-from map_reduce.messages.identifiers import (
-    Address,
-    Member,
-    between,
-    distance,
-)
+from map_reduce.messages import FindSuccessor, Route, identifier_bytes
+from map_reduce.messages.identifiers import Address, Member, between, distance
 from map_reduce.ring.lookup import describe_refusal, format_failure
 from map_reduce.transport import Ask, Procedure
 
@@ -38,21 +29,21 @@ def survey(start: Sequence[Member | Address]) -> Procedure[tuple[Member, ...]]:
     failures: list[str] = []
     for peer in start:
         try:
-            found = yield from _list_of(peer)
+            members = yield from _ask_successors(peer)
         except ClusterError as error:
             failures.append(format_failure(peer, str(error)))
             continue
-        return (yield from _go_round(found))
+        return (yield from _walk_ring(members))
     raise Unreachable(
         "no member of a ring answers; " + "; ".join(failures or ["no address is known"])
     )
 
 
-def _go_round(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
+def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
     first, *rest = first_list
     known: dict[Address, Member] = {first.address: first}
     at = first
-    ahead = _ordered(first, first, rest)
+    ahead = _select_ahead(first, first, rest)
     asks = 0
     while ahead and asks < SURVEY_ASKS_MAX:
         known.update((member.address, member) for member in ahead)
@@ -61,25 +52,25 @@ def _go_round(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
         for peer in reversed(ahead):
             asks += 1
             try:
-                _, *rest = yield from _list_of(peer)
+                _, *rest = yield from _ask_successors(peer)
             except ClusterError:
                 continue
             at = peer
             break
         else:
             break  # no member ahead answers: the known ones are the result
-        ahead = _ordered(first, at, rest)
+        ahead = _select_ahead(first, at, rest)
     here = first.identifier
     return tuple(sorted(known.values(), key=lambda m: distance(here, m.identifier)))
 
 
-def _ordered(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
+def _select_ahead(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
     """The ``members`` that lie on the way from ``at`` to ``first``, nearest first."""
     ahead = [m for m in members if between(at.identifier, m.identifier, first.identifier)]
     return sorted(ahead, key=lambda m: distance(at.identifier, m.identifier))
 
 
-def _list_of(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
+def _ask_successors(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
     """The peer and its successors. Every member owns its own identifier, so it answers the lookup
     of that identifier itself, even while it is busy."""
     address = peer.address if isinstance(peer, Member) else peer

@@ -56,11 +56,11 @@ NEWS_MAX = 32
 ANSWER_MAX = 256
 """Sightings in one answer, besides the news."""
 
-NEAREST_TOLD = 16
+NEAREST_SENT = 16
 """Sightings in an answer without digests: the nearest clockwise."""
 
-FRESH_TELLINGS = 4
-"""News that was told less often is *fresh*: it is worth more exchanges per round."""
+FRESH_TRANSMISSIONS = 4
+"""News that was sent less often is *fresh*: it is worth more exchanges per round."""
 
 AROUND_MAX = 16
 """Members on each side of a target that :meth:`MembershipView.around` names."""
@@ -94,16 +94,16 @@ class MembershipView:
         self._tombstones: dict[Address, _Tombstone] = {}  # the latest last
         self._forgotten: dict[Address, tuple[Member, int]] = {}
         self._digests = [0] * SECTORS
-        self._news = {me.address: 0}  # how often each was told; the latest change last
-        self._told: tuple[Member, ...] | None = None
+        self._news = {me.address: 0}  # how often each was sent; the latest change last
+        self._living_tuple: tuple[Member, ...] | None = None
         self.version = 0
         """The owner's version: how often it refuted that it is gone."""
 
     def living(self) -> tuple[Member, ...]:
         """The members not known to be gone, nearest clockwise first."""
-        if self._told is None:
-            self._told = tuple(self._living)
-        return self._told
+        if self._living_tuple is None:
+            self._living_tuple = tuple(self._living)
+        return self._living_tuple
 
     @property
     def is_full(self) -> bool:
@@ -112,7 +112,9 @@ class MembershipView:
 
     @property
     def has_fresh_news(self) -> bool:
-        return any(tellings < FRESH_TELLINGS for tellings in reversed(self._news.values()))
+        return any(
+            transmissions < FRESH_TRANSMISSIONS for transmissions in reversed(self._news.values())
+        )
 
     def around(self, target: Identifier) -> list[Member]:
         """The nearest members on each side of the target, in ring order, not beyond the owner."""
@@ -143,7 +145,7 @@ class MembershipView:
                 continue
             tombstone = self._tombstones.get(member.address)
             if tombstone is None or tombstone.member.incarnation < member.incarnation:
-                self._enter(member, self._version_before(member))
+                self._add_living(member, self._version_before(member))
 
     def forget(self, member: Member) -> None:
         """Remove the member without saying that it is gone. Its incarnation and version are
@@ -154,7 +156,7 @@ class MembershipView:
             self._forgotten[member.address] = member, known.version
             if len(self._forgotten) > TOMBSTONES_MAX:
                 del self._forgotten[next(iter(self._forgotten))]
-            self._remove(self._place(member))
+            self._remove(self._index_of(member))
             self._news.pop(member.address, None)
 
     def gone(self, member: Member, since_s: float, *, left: bool = False) -> None:
@@ -163,8 +165,8 @@ class MembershipView:
         version = self._version_before(member)
         if known is not None and known.member == member:
             version = known.version
-        if self._bury(_Tombstone(member, version, since_s, left)):
-            self._tell(member.address)
+        if self._add_tombstone(_Tombstone(member, version, since_s, left)):
+            self._add_news(member.address)
 
     def _version_before(self, member: Member) -> int:
         """The version of this incarnation when it was forgotten, or 0."""
@@ -182,8 +184,8 @@ class MembershipView:
         """The member sent a message: refute what is said about an earlier silence."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
-            self._enter(member, tombstone.version + 1)
-            self._tell(member.address)
+            self._add_living(member, tombstone.version + 1)
+            self._add_news(member.address)
 
     def merge(
         self,
@@ -197,35 +199,37 @@ class MembershipView:
 
         Args:
             heard_s: when this member last heard from another one itself.
-            news: whether to tell the sightings to others.
+            news: whether to pass the sightings on to others.
         """
         refuted: list[Member] = []
-        for told in sightings:
-            address = told.member.address
+        for received in sightings:
+            address = received.member.address
             known = self._by_address.get(address)
-            if known is told:
+            if known is received:
                 continue  # the usual case
             known = known or self.sighting(address, now_s)
-            if known is not None and _rank(known) >= _rank(told):
-                if known.gone and not told.gone:
-                    self._tell(address)  # another member has not heard of it yet
+            if known is not None and _rank(known) >= _rank(received):
+                if known.gone and not received.gone:
+                    self._add_news(address)  # another member has not heard of it yet
                 continue
             if address == self._me.address:
-                if told.member == self._me:  # this member is called gone
-                    self.version = told.version + 1
+                if received.member == self._me:  # this member is called gone
+                    self.version = received.version + 1
                     refuted.append(self._me)
-                    self._tell(address)
+                    self._add_news(address)
                 continue
-            version, since_s = told.version, now_s - told.silent_s * (1 - CLOCK_ERROR)
-            at_s = heard_s(told.member) if told.gone else None
-            if told.gone and (at_s is None or at_s <= since_s):
-                changed = self._bury(_Tombstone(told.member, version, since_s, told.left))
+            version, since_s = received.version, now_s - received.silent_s * (1 - CLOCK_ERROR)
+            at_s = heard_s(received.member) if received.gone else None
+            if received.gone and (at_s is None or at_s <= since_s):
+                changed = self._add_tombstone(
+                    _Tombstone(received.member, version, since_s, received.left)
+                )
             else:
-                changed = self._enter(told.member, version + told.gone)
-                if version + told.gone:
-                    refuted.append(told.member)
-            if changed and (news or told.gone):
-                self._tell(address)
+                changed = self._add_living(received.member, version + received.gone)
+                if version + received.gone:
+                    refuted.append(received.member)
+            if changed and (news or received.gone):
+                self._add_news(address)
         return refuted
 
     def tell_nothing(self) -> None:
@@ -233,17 +237,17 @@ class MembershipView:
         self._news.clear()
 
     def news(self, now_s: float) -> tuple[Sighting, ...]:
-        """The latest changes, to be told to one more member."""
-        tellings_max = 3 * (len(self._living) + 1).bit_length()
-        told: list[Sighting] = []
+        """The latest changes, to be sent to one more member."""
+        transmissions_max = 3 * (len(self._living) + 1).bit_length()
+        latest: list[Sighting] = []
         for address in list(islice(reversed(self._news), NEWS_MAX)):
             sighting = self.sighting(address, now_s)
             self._news[address] += 1
-            if sighting is None or self._news[address] >= tellings_max:
+            if sighting is None or self._news[address] >= transmissions_max:
                 del self._news[address]
             if sighting is not None:
-                told.append(sighting)
-        return tuple(told)
+                latest.append(sighting)
+        return tuple(latest)
 
     def digests(self) -> tuple[int, ...]:
         """Digests of each sector's living members and the owner; empty if the view is full."""
@@ -260,49 +264,49 @@ class MembershipView:
         of the nearest members; also that the asker is gone, if that is said."""
         wanted: list[Sighting] = []
         if asker is not None and self.is_gone(asker):
-            wanted.append(_told_of(self._tombstones[asker.address], now_s))
+            wanted.append(_make_gone_sighting(self._tombstones[asker.address], now_s))
         mine = self.digests()
         if mine and len(digests) == SECTORS and digests != mine:
             differ = [theirs != ours for theirs, ours in zip(digests, mine, strict=True)]
             wanted += self._sightings_in(differ, now_s)
         elif not mine or not digests:
-            wanted += self._sightings[:NEAREST_TOLD]
+            wanted += self._sightings[:NEAREST_SENT]
         return tuple(wanted[:ANSWER_MAX])
 
     def sighting(self, address: Address, now_s: float) -> Sighting | None:
         if address == self._me.address:
             return Sighting(self._me, self.version, False, 0.0)
         if (tombstone := self._tombstones.get(address)) is not None:
-            return _told_of(tombstone, now_s)
+            return _make_gone_sighting(tombstone, now_s)
         return self._by_address.get(address)
 
     def _sightings_in(self, wanted: Sequence[bool], now_s: float) -> list[Sighting]:
         """The owner, the living and the gone in those sectors; stops at ``ANSWER_MAX``."""
         mine = _sector(self._me)
-        found = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
+        sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
         begin = 0
         for number in range(mine + 1, mine + SECTORS + 1):  # the rest of ``mine`` comes last
             end = bisect_left(self._distances, (number << SECTOR_BITS) - self._here)
             if wanted[(number - 1) % SECTORS]:
-                found += self._sightings[begin:end]
+                sightings += self._sightings[begin:end]
             begin = end
         if wanted[mine]:
-            found += self._sightings[begin:]
-        if len(found) < ANSWER_MAX:
+            sightings += self._sightings[begin:]
+        if len(sightings) < ANSWER_MAX:
             gone = (t for t in self._tombstones.values() if wanted[_sector(t.member)])
-            found += (_told_of(tombstone, now_s) for tombstone in gone)
-        return found
+            sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
+        return sightings
 
-    def _tell(self, address: Address) -> None:
+    def _add_news(self, address: Address) -> None:
         self._news.pop(address, None)
         self._news[address] = 0
 
-    def _place(self, member: Member) -> int:
+    def _index_of(self, member: Member) -> int:
         """The index among the living of a member at this address."""
         return bisect_left(self._distances, distance(self._here, member.identifier))
 
-    def _enter(self, member: Member, version: int) -> bool:
-        """Enter it as living unless a later incarnation or version is known; whether it was new."""
+    def _add_living(self, member: Member, version: int) -> bool:
+        """Add the member unless a later incarnation or version is known; return whether it did."""
         known = self.sighting(member.address, 0.0)
         rank = (member.incarnation, version, False)
         if (known is not None and _rank(known) >= rank) or self._was_later(member.address, rank):
@@ -316,23 +320,23 @@ class MembershipView:
         self._tombstones.pop(member.address, None)
         self._living.insert(at, member)
         self._distances.insert(at, away)
-        sighting = _told_of_living(member, version)
+        sighting = _make_living_sighting(member, version)
         self._sightings.insert(at, sighting)
         self._by_address[member.address] = sighting
-        self._count(member, version)
+        self._toggle_digest(member, version)
         if len(self._living) > self.members_max:
             self._remove(len(self._living) - 1)
         return True
 
-    def _bury(self, tombstone: _Tombstone) -> bool:
-        """Enter it as gone unless a later incarnation or version is known; whether it was new."""
+    def _add_tombstone(self, tombstone: _Tombstone) -> bool:
+        """Add it unless a later incarnation or version is known; return whether it did."""
         address = tombstone.member.address
         known = self.sighting(address, 0.0)
         rank = (tombstone.member.incarnation, tombstone.version, True)
         if (known is not None and _rank(known) >= rank) or self._was_later(address, rank):
             return False
         if address in self._by_address:
-            self._remove(self._place(tombstone.member))
+            self._remove(self._index_of(tombstone.member))
         self._tombstones.pop(address, None)
         self._tombstones[address] = tombstone
         if len(self._tombstones) > TOMBSTONES_MAX:
@@ -343,21 +347,21 @@ class MembershipView:
         member = self._living.pop(at)
         sighting = self._sightings.pop(at)
         del self._distances[at], self._by_address[member.address]
-        self._count(member, sighting.version)
+        self._toggle_digest(member, sighting.version)
 
-    def _count(self, member: Member, version: int) -> None:
+    def _toggle_digest(self, member: Member, version: int) -> None:
         """Add the member to the digest, or remove it: XOR does both."""
         self._digests[_sector(member)] ^= _digest(member, version)
-        self._told = None
+        self._living_tuple = None
 
 
 @lru_cache(maxsize=1 << 17)
-def _told_of_living(member: Member, version: int) -> Sighting:
+def _make_living_sighting(member: Member, version: int) -> Sighting:
     """A shared sighting: many views hold the same object, which makes comparing it quick."""
     return Sighting(member, version, False, 0.0)
 
 
-def _told_of(tombstone: _Tombstone, now_s: float) -> Sighting:
+def _make_gone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
     silent_s = max(0.0, now_s - tombstone.since_s)
     return Sighting(tombstone.member, tombstone.version, True, silent_s, tombstone.left)
 

@@ -1,16 +1,20 @@
 """Send requests to other nodes: the interfaces of a transport and a clock, and procedures.
 
-There are two transports. A node in a script needs neither (``server/standalone.py``)::
+Nodes and clients talk over Pyro4. A node in a script needs no network (``server/standalone.py``)::
 
-    memory.py          within one process, for tests
-    pyro.py            between processes, over Pyro4: both sides
-      credentials.py     who may connect, and the first messages on a connection, which prove it
-      channel.py         Pyro4 frames over one socket, each complete and under a deadline;
-                         bulk frames are compressed if the network is slow
-    wire.py            messages as bytes, and a request's bytes into its reply's
-    peers.py           ask nodes, one by one or in batches
+    peers.py             ask nodes, and turn refusals into errors
+      deadlines.py         longer timeouts under load
+      batching.py          small requests in batches
+    pyro.py              the transport between processes
+      connection_pool.py   the calling side's connections; ``resolver.py`` looks up host names
+      pyro_server.py       the answering side, with its limits
+      handshake.py         the first messages on a connection, which prove who is calling
+      channel.py           frames over one socket; see ``frame_body.py`` and ``compression.py``
+    wire.py              messages as bytes; ``roles.py`` says who may send which
+    credentials.py       tokens and certificates; ``authority.py`` and ``certificates.py`` make them
+    threads.py           background threads; ``lanes.py`` limits them for each peer
 
-Only these modules import Pyro4, so ``import map_reduce`` does not.
+Only this package imports Pyro4, and ``import map_reduce`` does not load it.
 ``docs/decisions/0003-pyro4-transport.md`` explains how Pyro4 is used.
 
 **Procedures** are steps of a protocol, written as generators that never block. A step yields an

@@ -1,7 +1,7 @@
-"""Make keys and certificates, and store them in folders.
+"""The certificate authority of a cluster, as a folder of keys and certificates.
 
-    FOLDER/authorities.pem      the authority, first; and the one that it takes the place of
-    FOLDER/authority-key.pem    its key: whoever has this can make nodes
+    FOLDER/authorities.pem      the authority, followed by the one that it replaces, if any
+    FOLDER/authority-key.pem    its key: with it, anybody can issue certificates
     FOLDER/NAME/                what is copied to the machine of a node or a client:
         authorities.pem, certificate.pem, key.pem
 
@@ -73,19 +73,19 @@ def issue_to(
     authority = _read_authority(folder)
     target = folder / name
     if renew:
-        holder = _holder(target)
+        holder = _read_holder(target)
         role, hosts = holder.role, hosts or holder.hosts
     elif target.exists():
         raise ConfigError(f"{target} already exists; pass --renew to replace its certificates")
     if role is Role.NODE and not hosts:
         raise ConfigError("a node's certificate needs its addresses; pass --host for each address")
-    made = issue(authority, role, name, hosts, days)
+    issued = issue(authority, role, name, hosts, days)
     _make_folder(target)
     _write(target / AUTHORITIES_NAME, (folder / AUTHORITIES_NAME).read_bytes())
     # A node that reads the files between these two writes finds a key that does not fit the
     # certificate. It then uses the old pair until it reads them again.
-    _write(target / KEY_NAME, made.key)
-    _write(target / CERTIFICATE_NAME, made.certificate)
+    _write(target / KEY_NAME, issued.key)
+    _write(target / CERTIFICATE_NAME, issued.certificate)
     return target
 
 
@@ -98,13 +98,13 @@ def renew_due(folder: Path, within_days: float, days: int) -> list[Path]:
     """
     _read_authority(folder)
     due = now() + datetime.timedelta(days=within_days)
-    renewed = [member for member in members(folder) if _holder(member).end < due]
+    renewed = [member for member in members(folder) if _read_holder(member).end < due]
     for member in renewed:
         issue_to(folder, member.name, Role.NODE, (), days, renew=True)
     return renewed
 
 
-def _holder(member: Path) -> Holder:
+def _read_holder(member: Path) -> Holder:
     path = member / CERTIFICATE_NAME
     check_file(path, private=False)
     try:
@@ -121,7 +121,7 @@ def roll_over(folder: Path) -> list[Path]:
     Raises:
         ConfigError: there is no authority, or it is already being replaced.
     """
-    old = _authorities(folder)
+    old = _read_authority_certificates(folder)
     if len(old) > 1:
         raise ConfigError(
             f"{folder / AUTHORITIES_NAME} holds {len(old)} authorities, because a roll-over has "
@@ -132,19 +132,19 @@ def roll_over(folder: Path) -> list[Path]:
     trusted = authority.certificate + old[0]
     _write(folder / AUTHORITIES_NAME, trusted)
     _write(folder / AUTHORITY_KEY_NAME, authority.key)
-    return _tell(folder, trusted)
+    return _distribute_authorities(folder, trusted)
 
 
 def finish_roll_over(folder: Path) -> list[Path]:
     """Trust only the new authority; returns and raises as :func:`roll_over`."""
-    trusted = _authorities(folder)[0]
+    trusted = _read_authority_certificates(folder)[0]
     _write(folder / AUTHORITIES_NAME, trusted)
-    return _tell(folder, trusted)
+    return _distribute_authorities(folder, trusted)
 
 
 def not_renewed(folder: Path) -> list[Path]:
     """Return the folders whose certificates are of an earlier authority."""
-    authority = _authorities(folder)[0]
+    authority = _read_authority_certificates(folder)[0]
     return [
         member
         for member in members(folder)
@@ -157,14 +157,14 @@ def members(folder: Path) -> list[Path]:
     return sorted(path.parent for path in folder.glob(f"*/{CERTIFICATE_NAME}"))
 
 
-def _tell(folder: Path, trusted: bytes) -> list[Path]:
-    told = members(folder)
-    for member in told:
+def _distribute_authorities(folder: Path, trusted: bytes) -> list[Path]:
+    folders = members(folder)
+    for member in folders:
         _write(member / AUTHORITIES_NAME, trusted)
-    return told
+    return folders
 
 
-def _authorities(folder: Path) -> list[bytes]:
+def _read_authority_certificates(folder: Path) -> list[bytes]:
     """Return the certificates of the authorities, each with its last line."""
     path = folder / AUTHORITIES_NAME
     if not path.exists():
@@ -175,7 +175,7 @@ def _authorities(folder: Path) -> list[bytes]:
 
 
 def _read_authority(folder: Path) -> Pair:
-    certificate = _authorities(folder)[0]
+    certificate = _read_authority_certificates(folder)[0]
     check_file(folder / AUTHORITY_KEY_NAME, private=True)
     return Pair(certificate, (folder / AUTHORITY_KEY_NAME).read_bytes())
 

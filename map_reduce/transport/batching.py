@@ -3,10 +3,10 @@
 :class:`Outbox` decides which items go together, and when. :class:`Post` has the threads that
 send them, and gives each item its answer.
 
-For each peer, at most one batch is *under way*: sent, but not answered. Later messages for the
+For each peer, at most one batch is *in flight*: sent, but not answered. Later messages for the
 peer wait, and go together in the next batch::
 
-    put ──▶ waits ──▶ under way ──▶ answered
+    put ──▶ waits ──▶ in flight ──▶ answered
               ▲            │
               │            └─ done(peer): the next batch may go
               └─ withdrawn, as if it had never been put
@@ -17,7 +17,7 @@ the larger batches are, so a busy peer gets fewer requests. (Databases call this
 - **Order.** Items for a peer are taken in the order in which they were put. A later item can
   arrive first only if the batch of an earlier one was not answered and is still on its way.
 - **Limits.** A batch has at most ``items_max`` items and ``bytes_max`` bytes; a larger item goes
-  alone. At most ``senders_max`` batches are under way in total.
+  alone. At most ``senders_max`` batches are in flight in total.
 - **Peers do not delay each other.** They take turns, one batch each. A peer that does not answer
   keeps only one sender busy.
 - **Keys.** An item can be withdrawn by its key while it waits. A new item with the key of a
@@ -39,12 +39,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from map_reduce.errors import (
-    ClusterError,
-    ProtocolError,
-    Refused,
-    Unreachable,
-)
+from map_reduce.errors import ClusterError, ProtocolError, Refused, Unreachable
 from map_reduce.messages import Answer, Answers, Message, No
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.peers import Peers
@@ -69,7 +64,7 @@ SENDERS_MAX = 16
 """Peers that can each keep a thread waiting. Threads are started as needed."""
 
 
-class _Put(msgspec.Struct, Generic[T], frozen=True):
+class _WaitingItem(msgspec.Struct, Generic[T], frozen=True):
     item: T
     size_bytes: int
 
@@ -82,7 +77,7 @@ class PeerBatch(msgspec.Struct, Generic[P, T], frozen=True):
 
 
 class Outbox(Generic[P, T]):
-    """Waiting messages by peer; see above.
+    """Queues items by peer, and decides which of them form the next batch. It has no threads.
 
     Args:
         items_max: items in a batch.
@@ -94,45 +89,45 @@ class Outbox(Generic[P, T]):
         self._items_max = items_max
         self._bytes_max = bytes_max
         self._senders_max = senders_max
-        self._waiting: dict[P, dict[Hashable, _Put[T]]] = {}
-        self._turns: dict[P, None] = {}  # peers with waiting items and no batch under way
-        self._under_way: dict[P, frozenset[Hashable]] = {}
-        self._taking = 0  # senders that are about to take a batch
+        self._waiting: dict[P, dict[Hashable, _WaitingItem[T]]] = {}
+        self._ready: dict[P, None] = {}  # peers with waiting items and no batch in flight
+        self._in_flight: dict[P, frozenset[Hashable]] = {}
+        self._starting_senders = 0  # senders that are about to take a batch
 
     def put(self, peer: P, key: Hashable, item: T, size_bytes: int) -> None:
-        self._waiting.setdefault(peer, {})[key] = _Put(item, size_bytes)
-        if peer not in self._under_way:
-            self._turns[peer] = None
+        self._waiting.setdefault(peer, {})[key] = _WaitingItem(item, size_bytes)
+        if peer not in self._in_flight:
+            self._ready[peer] = None
 
     def has(self, peer: P, key: Hashable) -> bool:
-        """Whether an item with this key waits or is under way."""
-        return key in self._waiting.get(peer, ()) or key in self._under_way.get(peer, ())
+        """Whether an item with this key waits or is in flight."""
+        return key in self._waiting.get(peer, ()) or key in self._in_flight.get(peer, ())
 
     def withdraw(self, peer: P, key: Hashable) -> bool:
-        """Forget a waiting item. False if none waits: it is under way, answered or unknown."""
+        """Forget a waiting item. False if none waits: it is in flight, answered or unknown."""
         waiting = self._waiting.get(peer)
         if waiting is None or waiting.pop(key, None) is None:
             return False
         if not waiting:
             del self._waiting[peer]
-            self._turns.pop(peer, None)
+            self._ready.pop(peer, None)
         return True
 
     def wants_sender(self) -> bool:
         """Whether to start one more sender, which then takes a batch. Ask until this is False."""
-        wanted = len(self._turns) > self._taking
-        if wanted and self._taking + len(self._under_way) < self._senders_max:
-            self._taking += 1
+        wanted = len(self._ready) > self._starting_senders
+        if wanted and self._starting_senders + len(self._in_flight) < self._senders_max:
+            self._starting_senders += 1
             return True
         return False
 
     def take(self) -> PeerBatch[P, T] | None:
         """A sender's next batch, to be followed by ``done``; None if the sender should end."""
-        self._taking -= 1
-        peer = next(iter(self._turns), None)
+        self._starting_senders -= 1
+        peer = next(iter(self._ready), None)
         if peer is None:
             return None
-        del self._turns[peer]
+        del self._ready[peer]
         waiting, room_bytes = self._waiting[peer], self._bytes_max
         keys: list[Hashable] = []
         for key, put in waiting.items():
@@ -143,33 +138,33 @@ class Outbox(Generic[P, T]):
         items = tuple(waiting.pop(key).item for key in keys)
         if not waiting:
             del self._waiting[peer]
-        self._under_way[peer] = frozenset(keys)
+        self._in_flight[peer] = frozenset(keys)
         return PeerBatch(peer, items)
 
     def done(self, peer: P) -> None:
         """The peer has answered, or will not; the sender takes the next batch."""
-        del self._under_way[peer]
-        self._taking += 1
+        del self._in_flight[peer]
+        self._starting_senders += 1
         if peer in self._waiting:
-            self._turns[peer] = None
+            self._ready[peer] = None
 
     def clear(self) -> None:
         """Forget all waiting items."""
         self._waiting.clear()
-        self._turns.clear()
+        self._ready.clear()
 
 
 AnswerHeard = Callable[[Answer | ClusterError], None]
-"""Called with an item's answer or error, from a thread of the post or the caller's thread."""
+"""Called with an item's answer or error, from a sender thread or the caller's thread."""
 
 
-class _Letter(NamedTuple):
+class _Submission(NamedTuple):
     item: Any  # encoded if it goes to another node
-    heard: AnswerHeard
+    on_answer: AnswerHeard
 
 
 class Post(Generic[Item]):
-    """Sends items of one kind. Safe to use from many threads.
+    """Sends items of one kind in batches. Safe to use from many threads.
 
     Args:
         envelope: makes the request that contains the items.
@@ -185,24 +180,24 @@ class Post(Generic[Item]):
         self._threads = Threads(name, threads_max=SENDERS_MAX)
         self._lock = threading.Lock()
         self._closed = False
-        self._outbox: Outbox[Address, _Letter] = Outbox(
+        self._outbox: Outbox[Address, _Submission] = Outbox(
             items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Item, heard: AnswerHeard) -> None:
+    def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerHeard) -> None:
         """Send the item with the next :meth:`flush`, or at once if the peer is this node."""
         if peer == self._peers.member.address:
-            self._deliver(peer, (_Letter(item, heard),))
+            self._deliver(peer, (_Submission(item, on_answer),))
             return
         try:
             encoded = msgspec.msgpack.encode(item)  # once, which also gives its length
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            heard(ProtocolError(f"a {type(item).__name__} cannot be encoded: {error}"))
+            on_answer(ProtocolError(f"a {type(item).__name__} cannot be encoded: {error}"))
             return
-        letter = _Letter(msgspec.Raw(encoded), heard)
+        submission = _Submission(msgspec.Raw(encoded), on_answer)
         with self._lock:
             if not self._closed:
-                self._outbox.put(peer, key, letter, len(encoded))
+                self._outbox.put(peer, key, submission, len(encoded))
 
     def flush(self) -> None:
         """Send the waiting items as soon as their peers have answered earlier batches."""
@@ -242,50 +237,54 @@ class Post(Generic[Item]):
                 with self._lock:
                     self._outbox.done(batch.peer)
 
-    def _deliver(self, peer: Address, letters: Sequence[_Letter]) -> None:
-        """Send the letters, and give each its answer."""
-        answers = self._ask(peer, letters)
-        for letter, answer in zip(letters, answers, strict=True):
-            run_guarded(partial(letter.heard, answer), self._name)
+    def _deliver(self, peer: Address, submissions: Sequence[_Submission]) -> None:
+        """Send the items, and give each its answer."""
+        answers = self._ask(peer, submissions)
+        for submission, answer in zip(submissions, answers, strict=True):
+            run_guarded(partial(submission.on_answer, answer), self._name)
 
     def _ask_one_by_one(
-        self, peer: Address, letters: Sequence[_Letter]
+        self, peer: Address, submissions: Sequence[_Submission]
     ) -> Sequence[Answer | ClusterError]:
         answers: list[Answer | ClusterError] = []
-        for letter in letters:
+        for submission in submissions:
             if answers and isinstance(answers[-1], Unreachable):
                 answers.append(answers[-1])  # each one would wait as long as the last
             else:
-                answers += self._ask(peer, (letter,))
+                answers += self._ask(peer, (submission,))
         return answers
 
-    def _ask(self, peer: Address, letters: Sequence[_Letter]) -> Sequence[Answer | ClusterError]:
-        """The answer or error for each letter."""
-        request = self._envelope(tuple(letter.item for letter in letters))
+    def _ask(
+        self, peer: Address, submissions: Sequence[_Submission]
+    ) -> Sequence[Answer | ClusterError]:
+        """The answer or error for each item."""
+        request = self._envelope(tuple(submission.item for submission in submissions))
         try:
             reply = self._peers.request(peer, request, Answers)
-            if len(reply.answers) == len(letters):
+            if len(reply.answers) == len(submissions):
                 return reply.answers
-            raise ProtocolError(f"{peer} gave {len(reply.answers)} answers to {len(letters)} items")
+            raise ProtocolError(
+                f"{peer} gave {len(reply.answers)} answers to {len(submissions)} items"
+            )
         except (ProtocolError, Refused) as error:
-            if len(letters) > 1:
+            if len(submissions) > 1:
                 log.info("sending the requests one by one, because the batch failed: %s", error)
-                return self._ask_one_by_one(peer, letters)
+                return self._ask_one_by_one(peer, submissions)
             return (error,)
         except ClusterError as error:
-            return (error,) * len(letters)
+            return (error,) * len(submissions)
         except Exception as error:  # our fault: the callers that wait must know it
             log.exception("%s: could not ask %s", self._name, peer)
             problem = f"{peer} was not asked: {type(error).__name__}: {error}"
-            return (ClusterError(problem),) * len(letters)
+            return (ClusterError(problem),) * len(submissions)
 
 
 def answer_each(items: Sequence[Item], answer: Callable[[Item], Answer]) -> Answers:
     """A handler's answer to a batch: a fault in one item does not affect the others."""
-    return Answers(tuple(_answer(item, answer) for item in items))
+    return Answers(tuple(_answer_safely(item, answer) for item in items))
 
 
-def _answer(item: Item, answer: Callable[[Item], Answer]) -> Answer:
+def _answer_safely(item: Item, answer: Callable[[Item], Answer]) -> Answer:
     try:
         return answer(item)
     except Exception as error:  # our fault: the other items still get answers

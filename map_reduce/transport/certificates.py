@@ -14,9 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from map_reduce.errors import ConfigError
-from map_reduce.transport.credentials import (
-    ROLE_URI,
-)
+from map_reduce.transport.credentials import ROLE_URI
 from map_reduce.transport.roles import Role
 
 try:
@@ -49,7 +47,7 @@ def new_authority(days: int = AUTHORITY_DAYS) -> Pair:
     """Make an authority, which can sign nodes and clients but no further authorities."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"map-reduce authority {secrets.token_hex(4)}")
-    builder = _builder(name, name, key.public_key(), days, now() - BACKDATED)
+    builder = _new_builder(name, name, key.public_key(), days, now() - BACKDATED)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
@@ -80,7 +78,7 @@ def issue(
     if not isinstance(signing_key, ec.EllipticCurvePrivateKey):
         raise ConfigError("the authority's key is not one that map-reduce certs init made")
     key = ec.generate_private_key(ec.SECP256R1())
-    builder = _builder(
+    builder = _new_builder(
         _common_name(name), issuer.subject, key.public_key(), days, start or now() - BACKDATED
     )
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -114,15 +112,15 @@ def holder_of(certificate: bytes) -> Holder:
         ConfigError: this is no such certificate.
     """
     try:
-        read = x509.load_pem_x509_certificate(certificate)
-        names = read.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        parsed = x509.load_pem_x509_certificate(certificate)
+        names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         role = Role(uri.removeprefix(ROLE_URI))
     except (ValueError, x509.ExtensionNotFound) as error:
         raise ConfigError(f"it is not a certificate that map-reduce certs made: {error}") from error
     hosts = [*names.get_values_for_type(x509.DNSName)]
     hosts += map(str, names.get_values_for_type(x509.IPAddress))
-    return Holder(role, sorted(hosts), read.not_valid_after_utc)
+    return Holder(role, sorted(hosts), parsed.not_valid_after_utc)
 
 
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:
@@ -135,7 +133,7 @@ def now() -> datetime.datetime:
     return datetime.datetime.now(datetime.timezone.utc)
 
 
-def _builder(
+def _new_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,

@@ -51,6 +51,8 @@ _HEADER_BYTES = message.Message.header_size
 
 
 class Frame(NamedTuple):
+    """A received frame: its Pyro4 message type, its sequence number, and its body."""
+
     kind: int
     sequence: int
     body: bytearray
@@ -73,7 +75,7 @@ class Channel:
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self._was_cut = False
-        self._deadline = self._allowed_at = 0.0  # of the socket's timeout, and when it was set
+        self._deadline = self._timeout_set_at = 0.0  # of the socket's timeout, and when it was set
         self._packer: Packer | None = None
         self._set_options()
 
@@ -97,7 +99,7 @@ class Channel:
             ConnectionLost: the connection is gone.
         """
         try:
-            self._allow_until(deadline, "the TLS handshake")
+            self._set_deadline(deadline, "the TLS handshake")
             wrapped = context.wrap_socket(
                 self.sock,
                 server_side=server_side,
@@ -108,7 +110,7 @@ class Channel:
             self._deadline = 0.0
             if self._was_cut:  # just when the old socket object was taken apart
                 raise ConnectionLost("closed by this process", midway=False)
-            self._allow_until(deadline, "the TLS handshake")
+            self._set_deadline(deadline, "the TLS handshake")
             wrapped.do_handshake()
         except (TimeoutError, ssl.SSLError, ConnectionLost):
             raise
@@ -122,19 +124,19 @@ class Channel:
             TimeoutError: nothing came before the deadline.
             ConnectionLost: the connection is gone.
         """
-        self._allow_until(deadline, "receiving")
+        self._set_deadline(deadline, "receiving")
         try:
-            seen = self.sock.recv(1, socket.MSG_PEEK)
+            byte = self.sock.recv(1, socket.MSG_PEEK)
         except TimeoutError:
             raise
         except OSError as error:
             raise ConnectionLost(f"receiving: {error}", midway=False) from error
-        if not seen:
+        if not byte:
             raise ConnectionLost("the peer closed the connection", midway=False)
-        return seen
+        return byte
 
     def pack_by(self, packer: Packer) -> None:
-        """Accept compressed frames from here on, and send them if the packer compresses."""
+        """Accept compressed frames from here on, and send them if that saves time."""
         self._packer = packer
 
     def certificate(self) -> dict[str, Any] | None:
@@ -167,7 +169,7 @@ class Channel:
             parts = [memoryview(b"".join(parts))]
         try:
             while parts:
-                self._allow_until(deadline, "sending")
+                self._set_deadline(deadline, "sending")
                 sent = self.sock.send(parts[0]) if encrypted else self.sock.sendmsg(parts)
                 while parts and sent >= len(parts[0]):
                     sent -= len(parts.pop(0))
@@ -272,7 +274,7 @@ class Channel:
             view = view[self._receive_some(view, deadline, midway=True) :]
 
     def _receive_some(self, view: memoryview, deadline: float, midway: bool) -> int:
-        self._allow_until(deadline, "receiving")
+        self._set_deadline(deadline, "receiving")
         try:
             count = self.sock.recv_into(view)
         except TimeoutError:
@@ -283,11 +285,11 @@ class Channel:
             raise ConnectionLost("the peer closed the connection", midway)
         return count
 
-    def _allow_until(self, deadline: float, doing: str) -> None:
+    def _set_deadline(self, deadline: float, activity: str) -> None:
         now = time.monotonic()
         if deadline <= now:
-            raise TimeoutError(f"{doing}: time limit reached")
+            raise TimeoutError(f"{activity}: time limit reached")
         # Each change is a system call, which TLS would repeat for each 16 KiB.
-        if deadline != self._deadline or now > self._allowed_at + DEADLINE_SLACK_S:
-            self._deadline, self._allowed_at = deadline, now
+        if deadline != self._deadline or now > self._timeout_set_at + DEADLINE_SLACK_S:
+            self._deadline, self._timeout_set_at = deadline, now
             self.sock.settimeout(deadline - now)

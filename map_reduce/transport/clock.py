@@ -6,7 +6,7 @@ import time
 
 
 class MonotonicClock:
-    """The real Clock."""
+    """The ``Clock`` that reads the system's monotonic time."""
 
     def now_s(self) -> float:
         return time.monotonic()

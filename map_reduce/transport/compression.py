@@ -70,7 +70,7 @@ take 1 / (100 MB/s)."""
 SKIPPED_MAX = 64
 LEVEL = 1  # of zlib: twice as fast as its default, for a tenth more bytes
 
-UNPACKING_SHARE = 1 / 3
+INFLATE_COST_SHARE = 1 / 3
 """Inflating takes a third of the time of deflating."""
 
 HALF_LIFE_S = 2.0
@@ -94,13 +94,13 @@ def read_gauge(sock: socket.socket) -> Reading | None:
     if option is None:
         return None
     try:
-        told = sock.getsockopt(socket.IPPROTO_TCP, option, _TCP_INFO_BYTES)
+        info = sock.getsockopt(socket.IPPROTO_TCP, option, _TCP_INFO_BYTES)
     except OSError:
         return None
-    if len(told) < _TCP_INFO_BYTES:
+    if len(info) < _TCP_INFO_BYTES:
         return None
     acked, busy_us, window_us = (
-        struct.unpack_from("=Q", told, at)[0] for at in (_ACKED_AT, _BUSY_AT, _WINDOW_AT)
+        struct.unpack_from("=Q", info, at)[0] for at in (_ACKED_AT, _BUSY_AT, _WINDOW_AT)
     )
     return Reading(acked, (busy_us - window_us) / 1e6)
 
@@ -111,8 +111,8 @@ class Sharing:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._each_s = 0.0  # the network's seconds, summed over all frames
-        self._any_s = 0.0  # seconds with at least one frame
+        self._summed_s = 0.0  # the network's seconds, summed over all frames
+        self._busy_s = 0.0  # seconds with at least one frame
         self._until_s = 0.0
 
     def took(self, began_s: float, network_s: float) -> None:
@@ -121,14 +121,14 @@ class Sharing:
         end_s = began_s + network_s
         with self._lock:
             more_s = max(0.0, end_s - max(began_s, self._until_s))
-            kept = 0.5 ** (more_s / HALF_LIFE_S)
-            self._each_s = self._each_s * kept + network_s
-            self._any_s = self._any_s * kept + more_s
+            decay = 0.5 ** (more_s / HALF_LIFE_S)
+            self._summed_s = self._summed_s * decay + network_s
+            self._busy_s = self._busy_s * decay + more_s
             self._until_s = max(self._until_s, end_s)
 
     def count(self) -> float:
         with self._lock:
-            return max(1.0, self._each_s / self._any_s) if self._any_s else 1.0
+            return max(1.0, self._summed_s / self._busy_s) if self._busy_s else 1.0
 
 
 class LinkSpeed:
@@ -142,15 +142,15 @@ class LinkSpeed:
         self._unmeasured_bytes = 0  # sent deflated since the last measurement
         self._to_skip = 0  # frames before the next trial
         self._failures = 0  # failed trials in a row
-        self._told = False
+        self._logged = False
 
     def took(self, size_bytes: int, network_s: float, began_s: float) -> None:
         """Note that the network took this long for ``size_bytes`` bytes, from ``began_s`` on."""
         self._sharing.took(began_s, network_s)
-        kept = 0.5 ** (size_bytes / HALF_LIFE_BYTES)
+        decay = 0.5 ** (size_bytes / HALF_LIFE_BYTES)
         with self._lock:
-            self._bytes = self._bytes * kept + size_bytes
-            self._network_s = self._network_s * kept + network_s
+            self._bytes = self._bytes * decay + size_bytes
+            self._network_s = self._network_s * decay + network_s
             self._unmeasured_bytes = 0
 
     def network_s(self, size_bytes: int) -> float:
@@ -186,11 +186,11 @@ class LinkSpeed:
         with self._lock:
             s_per_byte = self._s_per_byte()
             saved_s = (size_bytes - packed_bytes) * s_per_byte
-            unpacking_s = cost_s * UNPACKING_SHARE
-            if saved_s > cost_s + unpacking_s:
+            inflate_s = cost_s * INFLATE_COST_SHARE
+            if saved_s > cost_s + inflate_s:
                 self._failures = 0
-                if not self._told:
-                    self._told = True
+                if not self._logged:
+                    self._logged = True
                     log.info(
                         "the network to %s takes %.0f ms for 1 MiB: data sent there is compressed",
                         *(self._host, s_per_byte * (1 << 20) * 1000),
@@ -198,14 +198,14 @@ class LinkSpeed:
             else:
                 self._failures += 1
                 self._to_skip = min(1 << self._failures, SKIPPED_MAX)
-            sent = saved_s > unpacking_s  # the time for deflating is spent in any case
+            sent = saved_s > inflate_s  # the time for deflating is spent in any case
             if sent:
                 self._unmeasured_bytes += size_bytes
             return sent
 
 
 class Paces:
-    """The speeds to a transport's peers, the last used ones. Safe to use from many threads.
+    """The link speeds to a transport's most recently used peers. Safe to use from many threads.
 
     Args:
         packing: False: nothing is deflated.
@@ -218,52 +218,52 @@ class Paces:
         self._paces: OrderedDict[str, LinkSpeed] = OrderedDict()
 
     def packer(self, host: str) -> Packer:
-        """A packer for a new connection. Connections within this machine are not packed."""
+        """Return a compressor for a new connection. Loopback connections are never compressed."""
         if not self.packing or Address(host, 0).is_loopback:
             return Packer(None)
         with self._lock:
-            pace = self._paces.setdefault(host, LinkSpeed(host, self._sharing))
+            speed = self._paces.setdefault(host, LinkSpeed(host, self._sharing))
             self._paces.move_to_end(host)
             if len(self._paces) > HOSTS_MAX:
                 self._paces.popitem(last=False)
-        return Packer(pace)
+        return Packer(speed)
 
 
 class Packer:
-    """Packs the frames of one connection; used by the thread that uses the connection.
+    """Compresses the frames of one connection. Only the thread that uses the connection calls it.
 
-    ``pace``: None: all frames are sent unchanged.
+    ``speed``: None: all frames are sent unchanged.
     """
 
-    def __init__(self, pace: LinkSpeed | None) -> None:
-        self._pace = pace
+    def __init__(self, speed: LinkSpeed | None) -> None:
+        self._speed = speed
         self._before: Reading | None = None  # just before the last frame was sent
         self._began_s = 0.0  # when the last frame was sent
 
     def pack(self, sock: socket.socket, head: bytes, body: bytes | memoryview) -> bytes | None:
         """Return ``head + body`` deflated, or None to send the frame unchanged. Called once for
         each frame that is sent."""
-        if self._pace is None:
+        if self._speed is None:
             return None
         try:
-            return self._packed(self._pace, sock, head, body)
+            return self._try_compressing(self._speed, sock, head, body)
         finally:
             self._began_s = time.monotonic()
 
-    def _packed(
-        self, pace: LinkSpeed, sock: socket.socket, head: bytes, body: bytes | memoryview
+    def _try_compressing(
+        self, speed: LinkSpeed, sock: socket.socket, head: bytes, body: bytes | memoryview
     ) -> bytes | None:
-        self._see_how_it_went(pace, sock)
+        self._measure_last_frame(speed, sock)
         size = len(head) + len(body)
-        if not pace.try_packing(size):
+        if not speed.try_packing(size):
             return None
         began_s = time.perf_counter()
         deflating = zlib.compressobj(LEVEL)
         packed = deflating.compress(head) + deflating.compress(body) + deflating.flush()
         cost_s = time.perf_counter() - began_s
-        return packed if pace.packed(size, len(packed), cost_s) else None
+        return packed if speed.packed(size, len(packed), cost_s) else None
 
-    def _see_how_it_went(self, pace: LinkSpeed, sock: socket.socket) -> None:
+    def _measure_last_frame(self, speed: LinkSpeed, sock: socket.socket) -> None:
         """Measure the last frame. It was acknowledged: its answer or the next request is here."""
         now, before = read_gauge(sock), self._before
         self._before = now
@@ -271,7 +271,7 @@ class Packer:
             return
         size_bytes = now.acked_bytes - before.acked_bytes
         if size_bytes >= PACED_BYTES_MIN:
-            pace.took(size_bytes, now.network_s - before.network_s, self._began_s)
+            speed.took(size_bytes, now.network_s - before.network_s, self._began_s)
 
 
 def unpack(packed: bytearray, size_bytes_max: int) -> bytearray:

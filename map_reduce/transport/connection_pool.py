@@ -20,10 +20,7 @@ from collections import OrderedDict
 
 from Pyro4 import message
 
-from map_reduce.errors import (
-    ProtocolError,
-    Unreachable,
-)
+from map_reduce.errors import ProtocolError, Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
@@ -35,7 +32,7 @@ from map_reduce.transport.frame_body import METHOD, OBJECT_ID, call_head, read_r
 from map_reduce.transport.handshake import CONTROL, BulkPlane, introduce
 from map_reduce.transport.resolver import Resolver
 
-_REPLY_OR_SIGN = (message.MSG_RESULT, message.MSG_PING)
+_REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
 _CALL_HEAD = call_head(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
@@ -86,8 +83,8 @@ class Connection(Channel):
 
     def _receive_held(self, deadline: float, silence_s_max: float) -> Frame:
         while True:
-            heard_by = time.monotonic() + silence_s_max
-            frame = self.receive(_REPLY_OR_SIGN, min(deadline, heard_by))
+            silence_deadline = time.monotonic() + silence_s_max
+            frame = self.receive(_REPLY_OR_PING, min(deadline, silence_deadline))
             if frame.kind != message.MSG_PING:
                 return frame
 
@@ -107,9 +104,9 @@ class ConnectionPool:
         self._resolver = Resolver()
         self._idle_max = idle_connections_max
         self._idle_s_max = idle_s_max
-        self._start_empty()
+        self._reset()
 
-    def _start_empty(self) -> None:
+    def _reset(self) -> None:
         self._process = os.getpid()
         self._lock = threading.Lock()
         self._serial = itertools.count()
@@ -120,10 +117,10 @@ class ConnectionPool:
 
     def take(self, address: Address) -> Connection | None:
         """An open idle connection to the address, or None. Return it by ``give`` or ``drop``."""
-        self._check_process()
+        self._reset_after_fork()
         while True:
             with self._lock:
-                self._forget_the_old()
+                self._evict_idle()
                 for number in reversed(self._idle):
                     if self._idle[number].address == address:
                         connection = self._idle.pop(number)
@@ -142,10 +139,10 @@ class ConnectionPool:
         Raises:
             TimeoutError: not connected and greeted before the deadline.
             OSError: no process listens there, or the connection ended.
-            NotTrusted, GreetingRefused: see there.
+            NotTrusted, GreetingRefused: the handshake failed (``handshake.py``).
             ProtocolError: the process that listens there does not use our protocol.
         """
-        self._check_process()
+        self._reset_after_fork()
         connection = Connection(address, _connect(address, self._resolver, deadline))
         try:
             with self._lock:
@@ -166,7 +163,7 @@ class ConnectionPool:
             self._busy.discard(connection)
             if not self._closed:
                 self._idle[next(self._serial)] = connection
-                self._forget_the_old()
+                self._evict_idle()
                 return
         connection.close()
 
@@ -198,13 +195,13 @@ class ConnectionPool:
 
     def bulk_plane(self, peer: Address) -> BulkPlane | None:
         """The place of a peer's bulk daemon, as its control daemon last reported it."""
-        self._check_process()
+        self._reset_after_fork()
         with self._lock:
             return self._planes.get(peer)
 
     def close(self) -> None:
         """Close idle connections, cut those in use, and open no new ones."""
-        self._check_process()
+        self._reset_after_fork()
         with self._lock:
             self._closed = True
             while self._idle:
@@ -212,7 +209,7 @@ class ConnectionPool:
             for connection in self._busy:
                 connection.cut()
 
-    def _forget_the_old(self) -> None:
+    def _evict_idle(self) -> None:
         expired_before = time.monotonic() - self._idle_s_max
         while self._idle:
             oldest = next(iter(self._idle))
@@ -220,12 +217,12 @@ class ConnectionPool:
                 return
             self._idle.pop(oldest).close()
 
-    def _check_process(self) -> None:
+    def _reset_after_fork(self) -> None:
         if self._process == os.getpid():
             return
         inherited = [*self._idle.values(), *self._busy]
         self._paces = Paces(packing=self._paces.packing)  # its lock may be held for ever
-        self._start_empty()
+        self._reset()
         for connection in inherited:
             connection.sock.close()  # not cut: the parent uses it
 
@@ -258,7 +255,7 @@ def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.so
 
 
 class Letter:
-    """The ``Posted`` port: a request on a kept connection."""
+    """A request that was sent on a pooled connection; it implements ``transport.Posted``."""
 
     def __init__(
         self, pool: ConnectionPool, connection: Connection, peer: Address, deadline: float
@@ -284,7 +281,7 @@ class Letter:
         return self._connection.sock.fileno()
 
     def read(self) -> Message:
-        """See the port."""
+        """Wait for the reply, and return the connection to the pool."""
         try:
             reply = wire.decode_reply(self._connection.read_reply(self.deadline))
         except OSError as error:
@@ -297,5 +294,5 @@ class Letter:
         return reply
 
     def drop(self) -> None:
-        """See the port."""
+        """Give the reply up, and close the connection."""
         self._pool.drop(self._connection)

@@ -104,7 +104,7 @@ class Token:
 
 
 class Loaded(NamedTuple):
-    """Certificates in use."""
+    """The TLS contexts made from a folder of certificates, and the identity that they prove."""
 
     own: Caller
     expires: str
@@ -115,7 +115,7 @@ class Loaded(NamedTuple):
 
 
 class Certificates:
-    """The folder described above. Safe to use from many threads.
+    """A process's folder of certificates, reloaded when it changes. Safe to use from many threads.
 
     Raises:
         ConfigError: the files cannot be used; the text says which, and why.
@@ -124,7 +124,7 @@ class Certificates:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._lock = threading.Lock()
-        self._stamp = _stamp_of(folder)
+        self._stamp = _stamp_files(folder)
         self._loaded = load(folder)
 
     def __repr__(self) -> str:
@@ -133,7 +133,7 @@ class Certificates:
     @property
     def loaded(self) -> Loaded:
         """The current certificates, or the last ones that could be used."""
-        stamp = _stamp_of(self.folder)
+        stamp = _stamp_files(self.folder)
         with self._lock:
             if stamp != self._stamp:
                 self._stamp = stamp
@@ -172,7 +172,7 @@ class Certificates:
 Credentials = Token | Certificates
 
 
-def _stamp_of(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
+def _stamp_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
     """A value that changes if one of the files does."""
     stamps: list[tuple[int, int, int] | None] = []
     for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME):
@@ -193,11 +193,13 @@ def load(folder: Path) -> Loaded:
     )
     for path in (authorities, certificate, key):
         check_file(path, private=path is key)
-    server = _context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
-    client = _context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
+    server = _make_context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
+    client = _make_context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
     client.hostname_checks_common_name = False
-    server.num_tickets = 0  # each connection has a full handshake, and no ticket comes out of turn
-    own = _own_certificate(server, certificate, key)
+    server.num_tickets = (
+        0  # each connection has a full handshake, and no ticket arrives unexpectedly
+    )
+    own = _verify_own_certificate(server, certificate, key)
     caller = caller_of(own)
     if caller is None:
         raise ConfigError(
@@ -207,11 +209,11 @@ def load(folder: Path) -> Loaded:
     expires_at_s = float(ssl.cert_time_to_seconds(expires))
     if expires_at_s - time.time() < 86400 * WARN_DAYS:
         log.warning("%s expires on %s; run map-reduce certs renew", certificate, expires)
-    ends_at_s = min(expires_at_s, _end_of_issuer(own, server))
+    ends_at_s = min(expires_at_s, _find_issuer_expiry(own, server))
     return Loaded(caller, expires, expires_at_s, server, client, ends_at_s)
 
 
-def _end_of_issuer(certificate: dict[str, Any], context: ssl.SSLContext) -> float:
+def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) -> float:
     """The latest end of the authorities that may have signed it, in seconds since 1970."""
     authorities: list[dict[str, Any]] = context.get_ca_certs()
     return max(
@@ -271,7 +273,7 @@ def check_file(path: Path, *, private: bool) -> None:
         )
 
 
-def _context(protocol: int, authorities: Path, certificate: Path, key: Path) -> ssl.SSLContext:
+def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path) -> ssl.SSLContext:
     """A TLS 1.3 context: both ends need a certificate of exactly these authorities."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -302,7 +304,7 @@ def _no_password() -> str:
     return ""
 
 
-def _own_certificate(server: ssl.SSLContext, certificate: Path, key: Path) -> dict[str, Any]:
+def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path) -> dict[str, Any]:
     """This process's certificate, checked against its own authorities.
 
     Raises:
@@ -354,12 +356,12 @@ def describe(folder: Path) -> str:
     Raises:
         ConfigError: the folder contains no certificates.
     """
-    lines = _authorities(folder / AUTHORITIES_NAME)
+    lines = _describe_authorities(folder / AUTHORITIES_NAME)
     holders = sorted(path.parent for path in folder.glob(f"**/{CERTIFICATE_NAME}"))
-    return "\n".join(lines + [_holder(holder) for holder in holders])
+    return "\n".join(lines + [_describe_holder(holder) for holder in holders])
 
 
-def _authorities(path: Path) -> list[str]:
+def _describe_authorities(path: Path) -> list[str]:
     check_file(path, private=False)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
@@ -370,20 +372,20 @@ def _authorities(path: Path) -> list[str]:
     lines = []
     for certificate in certificates:
         name = common_name(certificate) or "an authority"
-        lines.append(f"{name}: {_until(str(certificate.get('notAfter', '')))}")
+        lines.append(f"{name}: {_format_expiry(str(certificate.get('notAfter', '')))}")
     return lines
 
 
-def _holder(folder: Path) -> str:
+def _describe_holder(folder: Path) -> str:
     try:
         loaded = load(folder)
     except ConfigError as error:
         return f"{folder}: {error}"
     hosts = ", ".join(sorted(loaded.own.hosts or ()))
     at = f" at {hosts}" if hosts else ""
-    return f"{folder}: {loaded.own}{at}, {_until(loaded.expires)}"
+    return f"{folder}: {loaded.own}{at}, {_format_expiry(loaded.expires)}"
 
 
-def _until(text: str) -> str:
+def _format_expiry(text: str) -> str:
     days = (ssl.cert_time_to_seconds(text) - time.time()) / 86400
     return f"until {text} ({days:.0f} days)"

@@ -2,7 +2,7 @@
 
 ``request_timeout_s`` is the limit for a request if no machine
 is overloaded. A process that shares its processor with a hundred others, or its interpreter with a
-hundred threads, answers late, and reads answers late. That is no silence.
+hundred threads, answers late, and reads answers late. Such a delay must not count as a failure.
 
 A node has loops that know when they wanted to continue, and each notes how late it was
 (:class:`Lateness`). The node gives other nodes a multiple of this as extra time, because an answer
@@ -21,10 +21,11 @@ from typing import Protocol
 from map_reduce.transport import Clock
 
 ALLOWANCE_S_MAX = 10.0
+"""The most seconds that are added to a timeout."""
 
 
 class Deadlines(Protocol):
-    """Measures answer times, and gives the extra time for the next request."""
+    """Decides how much is added to the timeout of the next request."""
 
     @property
     def allowance_s(self) -> float:
@@ -38,38 +39,41 @@ class Deadlines(Protocol):
 
 
 class Lateness:
-    """Extra time on a node; see above. Safe to use from many threads."""
+    """Lengthens request timeouts while this node's own threads wake late.
+
+    Safe to use from many threads.
+    """
 
     TURNS = 8
-    """How often threads wait for their turn, on both sides, until a request is answered."""
+    """How often threads wait to be scheduled, on both sides, until a request is answered."""
 
-    LATE_S_MIN = 0.02
-    """Less is no load: on any machine, threads wake some milliseconds late."""
+    DELAY_S_MIN = 0.02
+    """A shorter delay is no sign of load: on any machine, threads wake some milliseconds late."""
 
     FADES_S = 5.0
-    """A note loses its weight evenly over this time."""
+    """A measured delay decays linearly to zero over this time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._late_s = 0.0
+        self._delay_s = 0.0
         self._noted_s = clock.now_s()
 
     def note(self, late_s: float) -> None:
         """A thread woke this much later than it wanted to."""
         with self._lock:
             now_s = self._clock.now_s()
-            if late_s >= self._left_s(now_s):
-                self._late_s, self._noted_s = late_s, now_s
+            if late_s >= self._decayed_delay_s(now_s):
+                self._delay_s, self._noted_s = late_s, now_s
 
     @property
     def allowance_s(self) -> float:
         with self._lock:
-            late_s = self._left_s(self._clock.now_s())
-        return 0.0 if late_s < self.LATE_S_MIN else min(self.TURNS * late_s, ALLOWANCE_S_MAX)
+            late_s = self._decayed_delay_s(self._clock.now_s())
+        return 0.0 if late_s < self.DELAY_S_MIN else min(self.TURNS * late_s, ALLOWANCE_S_MAX)
 
-    def _left_s(self, now_s: float) -> float:
-        return self._late_s * max(0.0, 1 - (now_s - self._noted_s) / self.FADES_S)
+    def _decayed_delay_s(self, now_s: float) -> float:
+        return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.FADES_S)
 
     def answered(self, took_s: float) -> None:
         """Do nothing: the times of others say little about this node."""
@@ -79,9 +83,12 @@ class Lateness:
 
 
 class AnswerTimes:
-    """Extra time for a client; see above. Safe to use from many threads."""
+    """Lengthens a client's request timeouts while nodes answer slowly.
 
-    TIMES_USUAL = 4
+    Safe to use from many threads.
+    """
+
+    AVERAGE_MULTIPLE = 4
     """A client waits this many times as long as answers usually take."""
 
     WEIGHT = 0.25
@@ -89,18 +96,20 @@ class AnswerTimes:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._usual_s = 0.0
+        self._average_s = 0.0
         self._silences = 0  # since the last answer
 
     @property
     def allowance_s(self) -> float:
-        return min(max(0.0, self.TIMES_USUAL * self._usual_s - self._timeout_s), ALLOWANCE_S_MAX)
+        return min(
+            max(0.0, self.AVERAGE_MULTIPLE * self._average_s - self._timeout_s), ALLOWANCE_S_MAX
+        )
 
     def answered(self, took_s: float) -> None:
-        self._usual_s += self.WEIGHT * (took_s - self._usual_s)
+        self._average_s += self.WEIGHT * (took_s - self._average_s)
         self._silences = 0
 
     def silent(self, waited_s: float) -> None:
         self._silences += 1
         if self._silences > 1:
-            self._usual_s = max(self._usual_s, 2 * waited_s / self.TIMES_USUAL)
+            self._average_s = max(self._average_s, 2 * waited_s / self.AVERAGE_MULTIPLE)

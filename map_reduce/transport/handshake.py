@@ -16,7 +16,7 @@ With certificates, the proof is the TLS handshake that comes before:
       ◀─ "map-reduce/4" ─────────────────────────────────────────────
 
 A token needs a challenge in both directions. Each end draws a nonce, and proves that it has the
-token by an HMAC-SHA256 over all that was said, both nonces, the daemon's address and port as
+token by an HMAC-SHA256 over the greeting, both nonces, the daemon's address and port as
 each end sees them, and the name of the speaker:
 
       ── "map-reduce/4 control NONCE" ───▶
@@ -53,7 +53,7 @@ from map_reduce.transport.roles import Caller, Role
 PROTOCOL = "map-reduce/4"
 """The number changes with the format."""
 
-SPOKEN = re.compile(r"map-reduce/\d+")
+ANY_PROTOCOL = re.compile(r"map-reduce/\d+")
 
 CONTROL = "control"
 """The name of a node's control daemon in greetings."""
@@ -63,7 +63,7 @@ NONCE_CHARACTERS = 32
 PYRO4_TAG = b"PYRO"
 """The first bytes of each frame. A TLS handshake begins with another byte."""
 
-_BY_TOKEN = Caller(Role.NODE, "of this user")
+_TOKEN_HOLDER = Caller(Role.NODE, "of this user")
 
 
 class GreetingRefused(ConnectionError):
@@ -79,7 +79,7 @@ class Rejected(ConnectionError):
 
 
 class BulkPlane(NamedTuple):
-    """The place of a node's bulk daemon, from its control daemon's greeting."""
+    """The port and the instance name of a node's bulk daemon, from the greeting."""
 
     port: int
     instance: str
@@ -110,24 +110,24 @@ def let_in(channel: Channel, credentials: Credentials, plane: str, deadline: flo
         TimeoutError, ConnectionError, ProtocolError: as the channel does.
     """
     if isinstance(credentials, Certificates):
-        return _let_in_by_certificate(channel, credentials, plane, deadline)
+        return _authenticate_by_certificate(channel, credentials, plane, deadline)
     hello = receive_text(channel, (message.MSG_CONNECT,), deadline)
     nonce = _check_hello(hello, plane, words_max=3)
     if len(nonce) != NONCE_CHARACTERS:
         raise Rejected("this node requires the token of its user, or runs another version")
     challenge = secrets.token_hex(NONCE_CHARACTERS // 2)
-    said = (hello, challenge, _daemon_end(channel.sock.getsockname()))
-    answer = f"{PROTOCOL} {challenge} {_proof(credentials, 'daemon', said)}"
+    transcript = (hello, challenge, _format_endpoint(channel.sock.getsockname()))
+    answer = f"{PROTOCOL} {challenge} {_make_proof(credentials, 'daemon', transcript)}"
     send_text(channel, message.MSG_CONNECTOK, answer, deadline)
     proof = receive_text(channel, (message.MSG_CONNECT,), deadline)
-    if not hmac.compare_digest(proof, _proof(credentials, "caller", said)):
+    if not hmac.compare_digest(proof, _make_proof(credentials, "caller", transcript)):
         raise Rejected(
             "wrong token: this node belongs to another user, or was started with another token"
         )
-    return _BY_TOKEN
+    return _TOKEN_HOLDER
 
 
-def _let_in_by_certificate(
+def _authenticate_by_certificate(
     channel: Channel, certificates: Certificates, plane: str, deadline: float
 ) -> Caller:
     if channel.next_byte(deadline) == PYRO4_TAG[:1]:  # a caller without certificates
@@ -177,7 +177,7 @@ def introduce(
             _introduce_by_certificate(channel, credentials, address, plane, deadline)
         else:
             _introduce_by_token(channel, credentials, address, plane, deadline)
-        return _welcomed(channel, deadline)
+        return _receive_welcome(channel, deadline)
     except ConnectionLost as error:
         if isinstance(error.__cause__, ssl.SSLError):
             raise NotTrusted(f"{address}: {why_failed(error.__cause__)}") from error
@@ -204,7 +204,7 @@ def _introduce_by_token(
     hello = f"{PROTOCOL} {plane} {secrets.token_hex(NONCE_CHARACTERS // 2)}"
     send_text(channel, message.MSG_CONNECT, hello, deadline)
     try:
-        words = _welcomed(channel, deadline).split(" ")
+        words = _receive_welcome(channel, deadline).split(" ")
     except ConnectionLost as error:
         if error.midway:
             raise
@@ -212,22 +212,22 @@ def _introduce_by_token(
         raise ConnectionLost(f"{error} during the greeting; {hint}", midway=False) from error
     if len(words) != 3 or words[0] != PROTOCOL or len(words[1]) != NONCE_CHARACTERS:
         raise ProtocolError("not the greeting of a node of this version")
-    said = (hello, words[1], _daemon_end(channel.sock.getpeername()))
-    if not hmac.compare_digest(words[2], _proof(token, "daemon", said)):
+    transcript = (hello, words[1], _format_endpoint(channel.sock.getpeername()))
+    if not hmac.compare_digest(words[2], _make_proof(token, "daemon", transcript)):
         raise NotTrusted(
             f"{address}: it does not have this user's token: it belongs to another user, or was "
             "started with another MAP_REDUCE_TOKEN_FILE"
         )
-    send_text(channel, message.MSG_CONNECT, _proof(token, "caller", said), deadline)
+    send_text(channel, message.MSG_CONNECT, _make_proof(token, "caller", transcript), deadline)
 
 
-def _welcomed(channel: Channel, deadline: float) -> str:
+def _receive_welcome(channel: Channel, deadline: float) -> str:
     kinds = (message.MSG_CONNECTOK, message.MSG_CONNECTFAIL)
     frame = channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX)
     text = read_greeting(frame.body)
     if frame.kind == message.MSG_CONNECTFAIL:
         advice = ""
-        if (theirs := SPOKEN.search(text)) and theirs[0] != PROTOCOL:
+        if (theirs := ANY_PROTOCOL.search(text)) and theirs[0] != PROTOCOL:
             advice = (
                 f"; this is map-reduce {VERSION}, which speaks {PROTOCOL}: install one version on "
                 "all nodes and clients"
@@ -246,11 +246,11 @@ def receive_text(channel: Channel, kinds: tuple[int, ...], deadline: float) -> s
     return read_greeting(channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX).body)
 
 
-def _daemon_end(name: tuple[object, ...]) -> str:
+def _format_endpoint(name: tuple[object, ...]) -> str:
     """A socket's address in a form that is equal at both ends."""
     return f"{name[0]} {name[1]}"
 
 
-def _proof(token: Token, speaker: str, said: tuple[str, str, str]) -> str:
-    text = "\n".join((PROTOCOL, speaker, *said))
+def _make_proof(token: Token, speaker: str, transcript: tuple[str, str, str]) -> str:
+    text = "\n".join((PROTOCOL, speaker, *transcript))
     return hmac.new(token.secret, text.encode(), hashlib.sha256).hexdigest()

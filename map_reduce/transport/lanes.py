@@ -38,7 +38,7 @@ class Lanes:
         self._per_lane_max = per_lane_max
         self._lock = threading.Lock()
         self._running: dict[Address, int] = {}
-        self._running_in_all = 0
+        self._running_total = 0
         self._waiting: dict[Address, deque[LaneCall]] = {}  # in the order of the lanes' turns
         self._closed = False
 
@@ -68,22 +68,22 @@ class Lanes:
         following: tuple[Address, LaneCall] | None = (lane, call)
         while following is not None:
             lane, call = following
-            again = self._run(call)
+            again = self._call_once(call)
             with self._lock:
                 self._end(lane)
                 if again and not self._closed:
                     self._waiting.setdefault(lane, deque()).append(call)
-                following = self._take()
-                further = self._take() if following else None  # if a lane's limit has risen
+                following = self._take_next()
+                further = self._take_next() if following else None  # if a lane's limit has risen
             if further is not None:
                 self._threads.run(partial(self._work, *further))
 
-    def _run(self, call: LaneCall) -> bool:
-        answers: list[bool] = []  # empty if the call raises
-        run_guarded(lambda: answers.append(call()), self._name)
-        return answers == [True]
+    def _call_once(self, call: LaneCall) -> bool:
+        results: list[bool] = []  # empty if the call raises
+        run_guarded(lambda: results.append(call()), self._name)
+        return results == [True]
 
-    def _take(self) -> tuple[Address, LaneCall] | None:
+    def _take_next(self) -> tuple[Address, LaneCall] | None:
         lane = next(filter(self._has_room, self._waiting), None)
         if lane is None:
             return None
@@ -95,16 +95,16 @@ class Lanes:
         return lane, call
 
     def _has_room(self, lane: Address) -> bool:
-        return self._running_in_all < self._threads_max and self._running.get(
+        return self._running_total < self._threads_max and self._running.get(
             lane, 0
         ) < self._per_lane_max(lane)
 
     def _begin(self, lane: Address) -> None:
         self._running[lane] = self._running.get(lane, 0) + 1
-        self._running_in_all += 1
+        self._running_total += 1
 
     def _end(self, lane: Address) -> None:
-        self._running_in_all -= 1
+        self._running_total -= 1
         self._running[lane] -= 1
         if not self._running[lane]:
             del self._running[lane]

@@ -7,12 +7,7 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar, overload
 
-from map_reduce.errors import (
-    NotListening,
-    NotTrusted,
-    Refused,
-    Unreachable,
-)
+from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import BULK, HELD, Message, Request, WrongCluster
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
@@ -26,7 +21,7 @@ A = TypeVar("A", bound=Message)
 B = TypeVar("B", bound=Message)
 C = TypeVar("C", bound=Message)
 
-_LONG: tuple[type[Message], ...] = (*BULK, *HELD)
+_SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 """The time for their answers does not show how busy a node is."""
 
 SILENT_MAX = 100
@@ -34,7 +29,7 @@ SILENT_MAX = 100
 
 
 class Peers:
-    """The asking side of a node or a client.
+    """Sends the requests of a node or a client, and remembers which peers did not answer.
 
     Args:
         cluster_id: "" for a client and for a node that has not joined yet.
@@ -82,10 +77,10 @@ class Peers:
     def cut_off(self) -> None:
         """Stop asking the node in this process, which is being closed: it is then Unreachable."""
 
-        def gone(request: Request) -> Message:
+        def refuse(request: Request) -> Message:
             raise Unreachable(f"{self._here}: this node was closed")
 
-        self._handler = gone
+        self._handler = refuse
 
     @property
     def allowance_s(self) -> float:
@@ -114,9 +109,9 @@ class Peers:
             with undisturbed:
                 return self._handler(request)
         timeout_s = timeout_s or self.timeout_s + self.allowance_s
-        return self._heard(peer, lambda: self._call(peer, request, timeout_s))
+        return self._receive_reply(peer, lambda: self._call(peer, request, timeout_s))
 
-    def _heard(self, peer: Address, read: Callable[[], Message]) -> Message:
+    def _receive_reply(self, peer: Address, read: Callable[[], Message]) -> Message:
         try:
             reply = read()
         except Unreachable:
@@ -140,10 +135,10 @@ class Peers:
 
     def read(self, posted: Posted) -> Message:
         """The reply to a posted message. Raises as :meth:`send`."""
-        return self._heard(posted.peer, posted.read)
+        return self._receive_reply(posted.peer, posted.read)
 
     def _call(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        if self._deadlines is None or isinstance(request.body, _LONG):
+        if self._deadlines is None or isinstance(request.body, _SLOW_REQUESTS):
             return self._transport.call(peer, request, timeout_s)
         start_s = time.monotonic()
         try:

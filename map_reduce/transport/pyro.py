@@ -18,7 +18,7 @@
 - Requests of ``messages.BULK`` go to the peer's bulk daemon. The control daemon's greeting names
   its port, which is remembered until it refuses a connection or does not know the token.
 - Before any request, both ends of a connection prove that they belong to the cluster
-  (credentials.py): by certificates, or on loopback by a token. So an address from a peer is never
+  (``handshake.py``): by certificates, or on loopback by a token. So an address from a peer is never
   trusted: the process there must prove that it is a node, and with certificates, that it may use
   that address.
 """
@@ -64,7 +64,7 @@ LOOKUP_S_MAX = 5.0  # for the own host's name
 
 
 class PyroTransport:
-    """The ``Transport`` port over Pyro4.
+    """The ``Transport`` over Pyro4. That protocol documents the methods in full.
 
     Args:
         credentials: prove this process's identity. With a token, it listens on and calls loopback
@@ -76,7 +76,7 @@ class PyroTransport:
         idle_s_max: seconds for which they are kept; less than ``limits.idle_s_max``.
         limits: times, and limits per address, of the answering side; by default those of
             ``ConnectionLimits.at`` the address that is listened on.
-        packing: whether bulk data is compressed if that saves time (channel.py).
+        packing: whether bulk data is compressed if that saves time (``compression.py``).
     """
 
     def __init__(
@@ -103,15 +103,15 @@ class PyroTransport:
         self._process = os.getpid()
 
     def listen(self, address: Address) -> Address:
-        """See the port. If the host is a name, listen on the first of its addresses."""
+        """Bind both daemons. If the host is a name, use the first of its addresses."""
         self._credentials.check_listening(address)
-        host = _own_address(address)
+        host = _choose_bind_address(address)
         with self._lock:
             if self._address is not None or self._closed:
                 raise ConfigError(f"this transport is closed or already listens at {self._address}")
-            control = _bound_socket(host, address.port, address)
+            control = _bind_socket(host, address.port, address)
             try:
-                bulk = _bound_socket(host, 0, Address(host, 0))
+                bulk = _bind_socket(host, 0, Address(host, 0))
             except BaseException:
                 control.close()
                 raise
@@ -120,7 +120,7 @@ class PyroTransport:
             name = f"map-reduce {self._address}"
             limits = self._limits or ConnectionLimits.at(address)
             for_control, for_bulk = (
-                dataclasses.replace(limits, connections_max=most) for most in self._handlers_max
+                dataclasses.replace(limits, connections_max=count) for count in self._handlers_max
             )
             self._daemons = [
                 NodeDaemon(
@@ -144,7 +144,7 @@ class PyroTransport:
             return self._address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """See the port.
+        """Start the accept loops of both daemons.
 
         Raises:
             ConfigError: nothing listens, or it serves already.
@@ -161,7 +161,7 @@ class PyroTransport:
                 self._loops.append(loop)
 
     def close(self) -> None:
-        """See the port. A thread that does not end in time is logged."""
+        """Stop answering, and close all connections. A thread that does not end in time is logged."""
         with self._lock:
             if self._closed:
                 return
@@ -179,7 +179,7 @@ class PyroTransport:
             daemon.close()
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        """See the port."""
+        """Send the request and return the reply."""
         deadline = time.monotonic() + timeout_s
         data = wire.encode_request(request)
         name = type(request.body).__name__
@@ -217,24 +217,24 @@ class PyroTransport:
             raise ProtocolError(f"{peer}, asked for {name}: {error}") from error
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Letter | None:
-        """See the port."""
+        """Send the request on a pooled connection without waiting; None if that fails."""
         data = wire.encode_request(request)
         if self._closed or len(data) > POSTED_BYTES_MAX:
             return None
-        kept = self._pool.take(peer)
-        if kept is None:
+        pooled = self._pool.take(peer)
+        if pooled is None:
             return None
-        letter = Letter(self._pool, kept, peer, time.monotonic() + timeout_s)
-        return letter if letter.send(data) else None
+        posted = Letter(self._pool, pooled, peer, time.monotonic() + timeout_s)
+        return posted if posted.send(data) else None
 
     def _ask(
         self, address: Address, plane: str, data: bytes, deadline: float, hold_s: float = 0.0
     ) -> memoryview:
         """Ask over a kept connection; if there is none or it has ended, over a new one."""
-        kept = self._pool.take(address)
-        if kept is not None:
+        pooled = self._pool.take(address)
+        if pooled is not None:
             try:
-                return self._ask_over(kept, data, deadline, hold_s)
+                return self._ask_over(pooled, data, deadline, hold_s)
             except ConnectionLost as error:
                 if error.midway or self._closed or time.monotonic() >= deadline:
                     raise
@@ -279,17 +279,17 @@ class PyroTransport:
         return connection
 
 
-def _own_address(address: Address) -> str:
+def _choose_bind_address(address: Address) -> str:
     """The address to bind: of a name, the first that this machine has. Raises ConfigError if it has
     none."""
     try:
-        found = Resolver().addresses(address.host, time.monotonic() + LOOKUP_S_MAX)
+        addresses = Resolver().addresses(address.host, time.monotonic() + LOOKUP_S_MAX)
     except OSError as error:
         raise ConfigError(f"cannot listen on {address}: {error}") from error
-    return next(filter(is_own_address, found), found[0])
+    return next(filter(is_own_address, addresses), addresses[0])
 
 
-def _bound_socket(host: str, port: int, asked: Address) -> socket.socket:
+def _bind_socket(host: str, port: int, requested: Address) -> socket.socket:
     """A socket that has its port, but refuses connections until `_accept_connections`.
 
     Nodes that start together ask each other for a ring. If connections waited until a node can
@@ -304,21 +304,21 @@ def _bound_socket(host: str, port: int, asked: Address) -> socket.socket:
             sock.bind((host, port))
     except OSError as error:
         sock.close()
-        raise _cannot_listen(asked, error) from error
+        raise _make_listen_error(requested, error) from error
     return sock
 
 
-def _accept_connections(sock: socket.socket, asked: Address | None) -> None:
+def _accept_connections(sock: socket.socket, requested: Address | None) -> None:
     try:
         sock.listen(BACKLOG)
     except OSError as error:  # another program was faster
-        raise _cannot_listen(asked, error) from error
+        raise _make_listen_error(requested, error) from error
 
 
-def _cannot_listen(asked: Address | None, error: OSError) -> ConfigError:
+def _make_listen_error(requested: Address | None, error: OSError) -> ConfigError:
     if error.errno == errno.EADDRINUSE:
         return PortTakenError(
-            f"{asked} is in use by another program; stop it, or choose another port "
+            f"{requested} is in use by another program; stop it, or choose another port "
             "(port 0 takes a free one)"
         )
-    return ConfigError(f"cannot listen on {asked}: {error.strerror}")
+    return ConfigError(f"cannot listen on {requested}: {error.strerror}")

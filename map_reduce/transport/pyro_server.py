@@ -50,9 +50,7 @@ from typing import Any
 
 from Pyro4 import core, message, util
 
-from map_reduce.errors import (
-    ProtocolError,
-)
+from map_reduce.errors import ProtocolError
 from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
@@ -69,7 +67,7 @@ log = logging.getLogger("map_reduce.transport")
 
 ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file descriptors
 WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
-LEAVING_MAX = 64  # threads of cut connections that have not ended yet
+EVICTED_MAX = 64  # threads of cut connections that have not ended yet
 
 
 @dataclass(frozen=True)
@@ -141,9 +139,9 @@ class ConnectionServer:
         self._daemon: Any = None
         self._lock = threading.Lock()
         self._served: dict[threading.Thread, ServedChannel] = {}
-        self._leaving: set[threading.Thread] = set()
+        self._evicted: set[threading.Thread] = set()
         self._stopping = threading.Event()
-        self._turned_away = 0
+        self._refused = 0
         self._warned_at = -WARN_INTERVAL_S
         self._wake_receiver, self._wake_sender = socket.socketpair()
         listener.setblocking(False)
@@ -192,7 +190,7 @@ class ConnectionServer:
         self.shutdown()
         deadline = time.monotonic() + self.limits.close_s_max
         with self._lock:
-            threads = [*self._served, *self._leaving]
+            threads = [*self._served, *self._evicted]
         for thread in threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
@@ -212,7 +210,7 @@ class ConnectionServer:
         except OSError as error:
             log.warning("%s: cannot accept a connection: %s", self.name, error)
             with self._lock:
-                self._give_up_one(None)
+                self._evict_one(None)
             self._stopping.wait(ACCEPT_PAUSE_S)
             return
         try:
@@ -227,20 +225,20 @@ class ConnectionServer:
             if not admitted:
                 channel.close()
         if not admitted:
-            self._turned_away += 1
+            self._refused += 1
             if time.monotonic() - self._warned_at > WARN_INTERVAL_S:
                 self._warned_at = time.monotonic()
                 log.warning(
                     "%s: too many connections; refused %d so far, the last from %s",
                     self.name,
-                    self._turned_away,
+                    self._refused,
                     peer[0],
                 )
 
     def _admit(self, channel: ServedChannel) -> bool:
         """Make room for a connection and start its thread; return whether that was possible."""
         with self._lock:
-            if self._stopping.is_set() or len(self._leaving) >= LEAVING_MAX:
+            if self._stopping.is_set() or len(self._evicted) >= EVICTED_MAX:
                 return False
             others = [(other.host, other.stage_since[0]) for other in self._served.values()]
             hosts = [host for host, stage in others if stage is not Stage.HELD]
@@ -249,9 +247,9 @@ class ConnectionServer:
                 or others.count((channel.host, Stage.GREETING))
                 >= self.limits.greetings_per_address_max
             ):
-                if not self._give_up_one(channel.host):
+                if not self._evict_one(channel.host):
                     return False
-            elif len(hosts) >= self.limits.connections_max and not self._give_up_one(None):
+            elif len(hosts) >= self.limits.connections_max and not self._evict_one(None):
                 return False
             name = f"{self.name} connection from {channel.host}"
             thread = threading.Thread(target=self._serve, args=(channel,), name=name, daemon=True)
@@ -263,7 +261,7 @@ class ConnectionServer:
             self._served[thread] = channel
             return True
 
-    def _give_up_one(self, host: str | None) -> bool:
+    def _evict_one(self, host: str | None) -> bool:
         """Cut the least important connection, of one address or of all. Needs the lock."""
         candidates = [
             (channel.stage_since, thread)
@@ -272,9 +270,9 @@ class ConnectionServer:
         ]
         if not candidates:
             return False
-        _, least = min(candidates, key=lambda candidate: candidate[0])
-        self._served.pop(least).cut()
-        self._leaving.add(least)
+        _, victim = min(candidates, key=lambda candidate: candidate[0])
+        self._served.pop(victim).cut()
+        self._evicted.add(victim)
         return True
 
     def _serve(self, channel: ServedChannel) -> None:
@@ -292,7 +290,7 @@ class ConnectionServer:
             with self._lock:  # so that no other thread cuts a socket that reuses this number
                 channel.close()
                 self._served.pop(threading.current_thread(), None)
-                self._leaving.discard(threading.current_thread())
+                self._evicted.discard(threading.current_thread())
 
 
 def hold_s_of(request: Message) -> float:
@@ -329,7 +327,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
 
 
 class Rpc:
-    """The exposed object."""
+    """The only object that a daemon exposes; it passes requests to the handler."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler

@@ -2,27 +2,28 @@
 
 The system's resolver has no timeout. So each name is looked up in its own thread, at most once
 at a time per name and ``LOOKUPS_MAX`` in total, and callers wait for the answer until their
-deadline. Answers are kept for ``KEPT_S``. Addresses and ``localhost`` are not looked up.
+deadline. Answers are kept for ``CACHE_S``. Addresses and ``localhost`` are not looked up.
 """
 
 from __future__ import annotations
 
 import errno
 import ipaddress
+import socket
 import threading
 import time
 
-KEPT_S = 10.0
+CACHE_S = 10.0
 LOOKUPS_MAX = 16
-NAMES_KEPT_MAX = 1024
+CACHED_NAMES_MAX = 1024
 _LOCALHOST = ("127.0.0.1", "::1")
 
 
-class _Answer:
-    """The result for a name, once ``known`` is set: addresses, or the error."""
+class _Lookup:
+    """The result for a name, once ``done`` is set: addresses, or the error."""
 
     def __init__(self) -> None:
-        self.known = threading.Event()
+        self.done = threading.Event()
         self.addresses: tuple[str, ...] = ()
         self.error: OSError | None = None
         self.at_s = 0.0
@@ -30,10 +31,8 @@ class _Answer:
 
 def ask_the_system(host: str) -> tuple[str, ...]:
     """The addresses of a name, in the system's order. Raises OSError. Can take long."""
-    import socket  # late: a node in a script has no network
-
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in found))
+    entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in entries))
 
 
 class Resolver:
@@ -41,8 +40,8 @@ class Resolver:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._answers: dict[str, _Answer] = {}
-        self._looking = 0
+        self._lookups: dict[str, _Lookup] = {}
+        self._running = 0
 
     def addresses(self, host: str, deadline: float) -> tuple[str, ...]:
         """The addresses of a host, best first.
@@ -55,46 +54,46 @@ class Resolver:
             return _LOCALHOST
         if is_ip_address(host):
             return (host,)
-        answer = self._answer(host)
-        if not answer.known.wait(max(0.0, deadline - time.monotonic())):
+        lookup = self._start_lookup(host)
+        if not lookup.done.wait(max(0.0, deadline - time.monotonic())):
             raise TimeoutError(f"looking up the name {host!r}: time limit reached")
-        if answer.error is not None:
-            raise OSError(f"the name {host!r} has no address ({answer.error})")
-        return answer.addresses
+        if lookup.error is not None:
+            raise OSError(f"the name {host!r} has no address ({lookup.error})")
+        return lookup.addresses
 
-    def _answer(self, host: str) -> _Answer:
+    def _start_lookup(self, host: str) -> _Lookup:
         with self._lock:
-            answer = self._answers.get(host)
-            if answer is not None and not self._is_old(answer):
-                return answer
-            if self._looking >= LOOKUPS_MAX:
+            lookup = self._lookups.get(host)
+            if lookup is not None and not self._is_expired(lookup):
+                return lookup
+            if self._running >= LOOKUPS_MAX:
                 raise TimeoutError(f"{LOOKUPS_MAX} other names are being looked up")
-            answer = _Answer()
+            lookup = _Lookup()
             thread = threading.Thread(
-                target=self._find, args=(host, answer), name="map_reduce lookup", daemon=True
+                target=self._resolve, args=(host, lookup), name="map_reduce lookup", daemon=True
             )
             thread.start()
-            self._looking += 1
-            self._answers.pop(host, None)
-            self._answers[host] = answer
-            if len(self._answers) > NAMES_KEPT_MAX:
-                del self._answers[next(iter(self._answers))]
-            return answer
+            self._running += 1
+            self._lookups.pop(host, None)
+            self._lookups[host] = lookup
+            if len(self._lookups) > CACHED_NAMES_MAX:
+                del self._lookups[next(iter(self._lookups))]
+            return lookup
 
     @staticmethod
-    def _is_old(answer: _Answer) -> bool:
-        return answer.known.is_set() and time.monotonic() - answer.at_s > KEPT_S
+    def _is_expired(lookup: _Lookup) -> bool:
+        return lookup.done.is_set() and time.monotonic() - lookup.at_s > CACHE_S
 
-    def _find(self, host: str, answer: _Answer) -> None:
+    def _resolve(self, host: str, lookup: _Lookup) -> None:
         try:
-            answer.addresses = ask_the_system(host)
+            lookup.addresses = ask_the_system(host)
         except (OSError, UnicodeError) as error:
-            answer.error = error if isinstance(error, OSError) else OSError(str(error))
+            lookup.error = error if isinstance(error, OSError) else OSError(str(error))
         finally:
-            answer.at_s = time.monotonic()
+            lookup.at_s = time.monotonic()
             with self._lock:
-                self._looking -= 1
-            answer.known.set()
+                self._running -= 1
+            lookup.done.set()
 
 
 def is_ip_address(host: str) -> bool:
@@ -108,8 +107,6 @@ def is_ip_address(host: str) -> bool:
 
 def is_own_address(address: str) -> bool:
     """Whether this machine can listen at the address; nothing is sent."""
-    import socket  # late: see ask_the_system
-
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -60,6 +60,7 @@ class Caller(NamedTuple):
 
 
 THIS_PROCESS = Caller(Role.NODE, "in this process")
+"""The caller of requests that do not leave the process."""
 
 
 def plain_host(host: str) -> str:

@@ -59,7 +59,7 @@ class Threads:
             _join(thread)
 
     def _work(self) -> None:
-        time.sleep(0)  # who has started this thread goes on first, and may be about to answer
+        time.sleep(0)  # let the starting thread continue first: it may be about to answer
         while True:
             call = self._calls.get()
             if call is None:
@@ -96,7 +96,7 @@ class Loop:
         self._after_s = after_s
         self._woke_late = woke_late
         self._stop = threading.Event()
-        self._begun_s: float | None = None  # of the running step
+        self._step_started_s: float | None = None  # of the running step
         self._random = random.Random()  # its own: users and tests seed the shared one
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
@@ -110,8 +110,8 @@ class Loop:
     @property
     def in_step_s(self) -> float:
         """How long the current step has been running; 0 between two steps."""
-        begun_s = self._begun_s
-        return 0.0 if begun_s is None else time.monotonic() - begun_s
+        started_s = self._step_started_s
+        return 0.0 if started_s is None else time.monotonic() - started_s
 
     def close(self) -> None:
         """Return when the running step has ended, or at once in the loop's own thread."""
@@ -128,9 +128,9 @@ class Loop:
                 self._woke_late(time.monotonic() - wake_s)
             number = due_s.index(wake_s)
             step, pause_s = self._tasks[number]
-            self._begun_s = time.monotonic()
+            self._step_started_s = time.monotonic()
             run_guarded(step, self._thread.name)
-            self._begun_s = None
+            self._step_started_s = None
             jitter = self._random.uniform(1 - JITTER, 1 + JITTER)
             due_s[number] = time.monotonic() + pause_s() * jitter
 

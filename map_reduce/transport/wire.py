@@ -22,12 +22,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.messages import (
-    MESSAGES,
-    Message,
-    No,
-    Request,
-)
+from map_reduce.messages import MESSAGES, Message, No, Request
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Handler, Hold, ToHold
@@ -35,7 +30,7 @@ from map_reduce.transport.roles import Caller, refusal
 
 log = logging.getLogger("map_reduce.transport")
 
-Readable = TypeVar("Readable")
+Decoded = TypeVar("Readable")
 
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
 """The longest encoded request or reply that is sent or read."""
@@ -109,7 +104,7 @@ def _encode(value: Request | Message, name: str) -> bytes:
     return data
 
 
-def _decode(kind: type[Readable], data: bytes | memoryview, noun: str) -> Readable:
+def _decode(kind: type[Decoded], data: bytes | memoryview, noun: str) -> Decoded:
     if len(data) > MESSAGE_BYTES_MAX:
         raise ProtocolError(f"a {noun} of {len(data)} bytes; it can have {MESSAGE_BYTES_MAX}")
     try:
@@ -153,7 +148,7 @@ def answer(
 
 
 def hold_of(to_hold: ToHold | None, request: Request) -> Hold | None:
-    """How long the node wants to hold the request. If it fails to say, the request is not held."""
+    """Ask the node whether to hold the request. If that raises, the request is not held."""
     try:
         return None if to_hold is None else to_hold(request)
     except Exception:  # the request is answered all the same

@@ -42,17 +42,17 @@ def make_private(folder: Path) -> None:
     """
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        found = folder.stat()
+        status = folder.stat()
     except OSError as error:
         raise cannot_keep("data", folder, error) from error
     me = os.geteuid()
-    if me and found.st_uid not in (0, me):  # root accepts the folder of any user
+    if me and status.st_uid not in (0, me):  # root accepts the folder of any user
         raise ConfigError(
-            f"cannot keep data in {folder}: it belongs to user {found.st_uid}, and this node runs "
+            f"cannot keep data in {folder}: it belongs to user {status.st_uid}, and this node runs "
             f"as user {me}; change its owner with chown, or choose another data folder "
             "(MR_DATA_FOLDER)"
         )
-    if found.st_mode & stat.S_IWOTH:
+    if status.st_mode & stat.S_IWOTH:
         raise ConfigError(
             f"cannot keep data in {folder}: every user of this machine can write to it; run chmod "
             f"o-w {folder}, or choose a new folder inside it (MR_DATA_FOLDER)"

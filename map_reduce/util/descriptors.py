@@ -7,16 +7,16 @@ import os
 from contextlib import suppress
 
 
-def signal_at_end(descriptor: int, number: int, whom: int) -> None:
-    """Make the kernel send a signal when the other end of a pipe or socket says something or is
-    closed, as it is when the process there ends. So it also reaches processes that cannot look.
+def signal_at_end(descriptor: int, number: int, owner: int) -> None:
+    """Make the kernel send a signal when the other end of a pipe or socket sends data or is
+    closed, as happens when its process ends. This also reaches processes that cannot poll.
 
     Args:
-        whom: a process, or minus a process group. The kernel never confuses it with a later one of
+        owner: a process, or minus a process group. The kernel never confuses it with a later one of
             the same number.
     """
     if hasattr(fcntl, "F_SETSIG"):  # else this is not Linux
-        fcntl.fcntl(descriptor, fcntl.F_SETOWN, whom)
+        fcntl.fcntl(descriptor, fcntl.F_SETOWN, owner)
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
         fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 """The folder of this library, with a separator at its end."""
 
-WITHHELD = frozenset(
+SECRET_VARIABLES = frozenset(
     {
         *("MAP_REDUCE_TOKEN_FILE", "MR_CERTS_FOLDER"),
         *("SSH_AUTH_SOCK", "SSH_AGENT_PID", "GPG_AGENT_INFO", "DBUS_SESSION_BUS_ADDRESS"),
@@ -31,17 +31,17 @@ WITHHELD = frozenset(
 )
 """Variables that contain a secret, or the path to one."""
 
-LOOKS_SECRET = (
+SECRET_NAME_PATTERN = (
     r"(TOKEN|SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|COOKIE"
     r"|(API|ACCESS|PRIVATE|AUTH|SIGNING|ENCRYPTION)_?KEY)S?(_|$)"
 )
 """Matches names of variables, in capitals, that look secret: DB_PASSWORD, AWS_SECRET_ACCESS_KEY,
 AUTHTOKEN, but not TOKENIZERS_PARALLELISM."""
 
-PERHAPS_SECRET = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
+SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
 """Each match has one of these. Most names have none; then no script waits for the pattern."""
 
-_OF_THE_PROCESS = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
+_PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
 
 def import_path() -> list[str]:
@@ -56,13 +56,13 @@ def import_path() -> list[str]:
 def looks_secret(name: str) -> bool:
     """Whether a variable is kept from workers on a cluster."""
     name = name.upper()
-    if name in WITHHELD:
+    if name in SECRET_VARIABLES:
         return True
-    if not any(part in name for part in PERHAPS_SECRET):
+    if not any(part in name for part in SECRET_NAME_PARTS):
         return False
-    import re  # late: see above
+    import re  # late: it would delay the start of workers
 
-    return re.search(LOOKS_SECRET, name) is not None
+    return re.search(SECRET_NAME_PATTERN, name) is not None
 
 
 def variables_taken(whole: bool) -> Mapping[str, str | None]:
@@ -74,22 +74,22 @@ def variables_taken(whole: bool) -> Mapping[str, str | None]:
     now = dict(os.environ)
     if whole:
         return now
-    before = _at_the_start()
+    before = _read_initial_environment()
     changed = {name: value for name, value in now.items() if before.get(name) != value}
     deleted = dict.fromkeys(before.keys() - now.keys())
     return {
         name: value
         for name, value in {**changed, **deleted}.items()
-        if name not in _OF_THE_PROCESS and not looks_secret(name)
+        if name not in _PROCESS_SPECIFIC and not looks_secret(name)
     }
 
 
-def set_variables(given: Mapping[str, str | None], whole: bool) -> None:
+def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
     """Apply the received variables to this process's environment."""
     if whole:
-        for name in os.environ.keys() - given.keys():
+        for name in os.environ.keys() - variables.keys():
             del os.environ[name]
-    for name, value in given.items():
+    for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)
         elif os.environ.get(name) != value:
@@ -98,7 +98,7 @@ def set_variables(given: Mapping[str, str | None], whole: bool) -> None:
 
 
 @functools.cache
-def _at_the_start() -> Mapping[str, str]:
+def _read_initial_environment() -> Mapping[str, str]:
     """Return the environment at the start of this process; if it is unknown, the present one."""
     try:
         with open("/proc/self/environ", "rb") as file:

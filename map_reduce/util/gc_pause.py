@@ -19,7 +19,7 @@ from types import FrameType
 MANY_OBJECTS = 10_000
 """Fewer are searched in less than a millisecond."""
 
-USES_PER_SEARCH = 100
+USES_PER_COLLECTION = 100
 _uses = itertools.count(1)
 
 
@@ -37,14 +37,14 @@ def not_collecting() -> Iterator[None]:
         if collecting:
             # If a program has frozen objects, they stay so.
             if gc.get_count()[0] > MANY_OBJECTS and not gc.get_freeze_count():
-                if next(_uses) % USES_PER_SEARCH == 0:
+                if next(_uses) % USES_PER_COLLECTION == 0:
                     gc.collect()  # since Python puts its own search off with each use
                 gc.freeze()
                 gc.unfreeze()  # now all objects count as old, so they are not visited soon
             gc.enable()
 
 
-_looking = threading.Lock()
+_frames_lock = threading.Lock()
 
 
 def frame_of(thread: int) -> FrameType | None:
@@ -56,7 +56,7 @@ def frame_of(thread: int) -> FrameType | None:
     """
     if not sys.version.startswith("3.11."):
         return sys._current_frames().get(thread)
-    with _looking:
+    with _frames_lock:
         collecting = gc.isenabled()
         gc.disable()
         try:
@@ -67,5 +67,7 @@ def frame_of(thread: int) -> FrameType | None:
 
 
 os.register_at_fork(  # so that no child begins with a lock that nobody releases
-    before=_looking.acquire, after_in_parent=_looking.release, after_in_child=_looking.release
+    before=_frames_lock.acquire,
+    after_in_parent=_frames_lock.release,
+    after_in_child=_frames_lock.release,
 )

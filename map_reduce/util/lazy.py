@@ -4,11 +4,11 @@ Every module costs a script some time, when it starts and again when it ends. So
 small jobs need, such as the reading of files, is named like this at the top of those that use it::
 
     if TYPE_CHECKING:
-        from map_reduce.client.inputs import file_splits as text
+        from map_reduce.client.inputs import file_splits
     else:
-        text = Late("map_reduce.client.inputs.file_splits")
+        file_splits = LazyModule("map_reduce.client.inputs.file_splits")
 
-``tests/project/test_start.py`` holds what a small job imports.
+``tests/project/test_start.py`` checks what a small job imports.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Late:
-    """Stands for a module of this library. Its attributes are those of the module.
+    """A proxy for a module of this library. Its attributes are those of the module.
 
     The module is found in the folder of this library, whatever the script has done to ``sys.path``.
     Any thread can be the first to use it. Do not use it first while the interpreter ends: then
@@ -46,7 +46,7 @@ class Log:
 
     def __getattr__(self, name: str) -> Any:
         if name in ("debug", "info") and "logging" not in sys.modules:
-            return _say_nothing
+            return _discard
         return getattr(self._logger(), name)
 
     def shows(self, level: str) -> bool:
@@ -61,5 +61,5 @@ class Log:
         return logging.getLogger(self._name)
 
 
-def _say_nothing(message: str, *arguments: object, **more: object) -> None:
+def _discard(message: str, *arguments: object, **more: object) -> None:
     """Do what a logger does with a message that is not shown."""

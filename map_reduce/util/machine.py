@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 GROUPS = Path("/sys/fs/cgroup")
-OF_PROCESS = Path("/proc/self/cgroup")
+PROCESS_CGROUPS = Path("/proc/self/cgroup")
 MEMINFO = Path("/proc/meminfo")
 LOADAVG = Path("/proc/loadavg")
 STATM = "/proc/self/statm"
@@ -30,26 +30,26 @@ CROWDED_SHARE, CROWDED_BYTES_MAX = 4, 512 << 20
 """Processes without work end if less than this part of the memory is left, and less than this."""
 
 
-def processors(groups: Path = GROUPS, of_process: Path = OF_PROCESS) -> int:
+def processors(groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> int:
     """Return the number of processors that this process can use, at least one; a part of one counts
     as one."""
     if hasattr(os, "sched_getaffinity"):
         count = len(os.sched_getaffinity(0))
     else:
         count = os.cpu_count() or 1
-    quotas = [math.ceil(quota) for quota in _quotas(groups, of_process)]
+    quotas = [math.ceil(quota) for quota in _read_cpu_quotas(groups, of_process)]
     return max(1, min([count, *quotas]))
 
 
-def memory_bytes(groups: Path = GROUPS, of_process: Path = OF_PROCESS) -> int:
+def memory_bytes(groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> int:
     """Return the machine's memory, or this process's limit if it is lower."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
     bounds = [
         number
-        for folder in _groups_of("memory", groups, of_process)
+        for folder in _find_cgroups("memory", groups, of_process)
         for name in names
-        for number in _numbers_in(folder / name)[:1]
+        for number in _read_numbers(folder / name)[:1]
     ]
     return min([machine, *bounds])
 
@@ -98,31 +98,30 @@ class Room(NamedTuple):
 
 
 class MemoryRoom:
-    """Tells how much memory the process's control groups leave at present.
+    """Measures how much memory the process's control groups leave at present.
 
     File contents that the kernel keeps in memory count as free, since it drops them when memory is
     needed. So does the swap space that a group can use.
     """
 
-    def __init__(self, groups: Path = GROUPS, of_process: Path = OF_PROCESS) -> None:
+    def __init__(self, groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> None:
         self._machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         self._groups = [
             kind(folder)
-            for folder in _groups_of("memory", groups, of_process)
-            for kind in (_Group1, _Group2)
+            for folder in _find_cgroups("memory", groups, of_process)
+            for kind in (_CgroupV1, _CgroupV2)
             if (folder / kind.limit).exists()
         ]
 
     def look(self) -> Room | None:
-        """The room in the group that has least; None if no group has a limit, as far as the system
-        tells."""
-        rooms = []
+        """Return the headroom of the fullest group; None if no group is known to have a limit."""
+        headrooms = []
         for group in self._groups:
             limit = group.number(group.limit)
             if limit < self._machine:
                 with suppress(OSError):
-                    rooms.append(Room(int(group.left(limit)), int(limit)))
-        return min(rooms, default=None)
+                    headrooms.append(Room(int(group.left(limit)), int(limit)))
+        return min(headrooms, default=None)
 
     def processes(self) -> list[int]:
         """The processes in this process's own group; none if the system does not tell."""
@@ -139,44 +138,44 @@ def is_crowded(room: MemoryRoom) -> bool:
     return now.left_bytes < min(CROWDED_BYTES_MAX, now.limit_bytes // CROWDED_SHARE)
 
 
-class _Group2:
+class _CgroupV2:
     """The memory of a control group of version 2."""
 
     limit, used = "memory.max", "memory.current"
-    of_files = "active_file ", "inactive_file "
+    file_cache = "active_file ", "inactive_file "
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def number(self, name: str, otherwise: float = math.inf) -> float:
+    def number(self, name: str, default: float = math.inf) -> float:
         """The number in a file, if there is one."""
-        return next(iter(_numbers_in(self._folder / name)), otherwise)
+        return next(iter(_read_numbers(self._folder / name)), default)
 
     def processes(self) -> list[int]:
         return [int(line) for line in (self._folder / "cgroup.procs").read_text().splitlines()]
 
     def left(self, limit: float) -> float:
         statistics = (self._folder / "memory.stat").read_text().splitlines()
-        of_files = sum(
-            int(line.split()[1]) for line in statistics if line.startswith(self.of_files)
+        file_cache = sum(
+            int(line.split()[1]) for line in statistics if line.startswith(self.file_cache)
         )
-        left = limit - self.number(self.used, 0) + of_files
+        left = limit - self.number(self.used, 0) + file_cache
         return left + min(_free_swap(), max(0, self.swap_left(limit)))
 
     def swap_left(self, limit: float) -> float:
         return self.number("memory.swap.max") - self.number("memory.swap.current", 0)
 
 
-class _Group1(_Group2):
-    """The same of version 1, which limits memory and swap together."""
+class _CgroupV1(_CgroupV2):
+    """The memory of a control group of version 1, which limits memory and swap together."""
 
     limit, used = "memory.limit_in_bytes", "memory.usage_in_bytes"
-    of_files = "total_active_file ", "total_inactive_file "
+    file_cache = "total_active_file ", "total_inactive_file "
 
     def swap_left(self, limit: float) -> float:
         both = self.number("memory.memsw.limit_in_bytes")
-        of_swap = self.number("memory.memsw.usage_in_bytes", 0) - self.number(self.used, 0)
-        return both - limit - of_swap
+        swap_used = self.number("memory.memsw.usage_in_bytes", 0) - self.number(self.used, 0)
+        return both - limit - swap_used
 
 
 def _free_swap() -> int:
@@ -184,19 +183,19 @@ def _free_swap() -> int:
     return next((int(line.split()[1]) << 10 for line in lines if line.startswith("SwapFree:")), 0)
 
 
-def _quotas(groups: Path, of_process: Path) -> Iterator[float]:
+def _read_cpu_quotas(groups: Path, of_process: Path) -> Iterator[float]:
     """Yield the limits of processor time, in processors."""
-    for folder in _groups_of("cpu", groups, of_process):
-        numbers = _numbers_in(folder / "cpu.max")
+    for folder in _find_cgroups("cpu", groups, of_process):
+        numbers = _read_numbers(folder / "cpu.max")
         numbers = numbers or [
-            *_numbers_in(folder / "cpu.cfs_quota_us"),
-            *_numbers_in(folder / "cpu.cfs_period_us"),
+            *_read_numbers(folder / "cpu.cfs_quota_us"),
+            *_read_numbers(folder / "cpu.cfs_period_us"),
         ]
         if len(numbers) == 2 and numbers[1]:
             yield numbers[0] / numbers[1]
 
 
-def _groups_of(controller: str, groups: Path, of_process: Path) -> Iterator[Path]:
+def _find_cgroups(controller: str, groups: Path, of_process: Path) -> Iterator[Path]:
     """Yield the folders of the process's groups and of all their parents."""
     try:
         lines = of_process.read_text().splitlines()
@@ -218,7 +217,7 @@ def _groups_of(controller: str, groups: Path, of_process: Path) -> Iterator[Path
             yield root.joinpath(*parts[:length])
 
 
-def _numbers_in(file: Path) -> list[int]:
+def _read_numbers(file: Path) -> list[int]:
     """Return the numbers in a file; none if there is no such file, or no limit ("max" or -1)."""
     try:
         words = file.read_text().split()

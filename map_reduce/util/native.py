@@ -65,8 +65,8 @@ class CompiledTable(Protocol):
         is added from other pickles."""
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Order the keys by partition (``execution/shuffle/keys.py``), and then as they came. Return the
-        number of keys in each partition."""
+        """Order the keys by partition (``execution/shuffle/keys.py``), and then as they came.
+        Return the number of keys in each partition."""
 
     def pickled(self, first: int, most: int, most_bytes: int, counts: bool, /) -> tuple[bytes, int]:
         """Return the pickled ``(keys, sums)``, or with ``counts`` ``(keys, [], sums)``, of the next
@@ -116,7 +116,8 @@ class CompiledPairs(Protocol):
         """Sort the pairs by their keys. Equal keys keep their order."""
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Sort the pairs by partition (``execution/shuffle/keys.py``). Returns the size of each partition."""
+        """Sort the pairs by partition (``execution/shuffle/keys.py``). Returns the size of each
+        partition."""
 
     def pickled(self, first: int, most: int, most_bytes: int, /) -> tuple[bytes, int]:
         """Return the pickled ``(keys, [], values)`` of the next pairs that were added, at most
@@ -144,7 +145,7 @@ class CompiledPairs(Protocol):
 
 
 class Compiled(Protocol):
-    """The functions of ``native/kernel.c`` for pairs and groups.
+    """The functions of ``native/`` for pairs and groups.
 
     Functions for lists return None if everything was done; otherwise the index of the first item
     that the caller must handle before all later ones. Functions for iterators return the number of
@@ -300,14 +301,14 @@ kinds_of: Callable[[Collection[Any]], set[type]]
 try:
     if os.environ.get("MAP_REDUCE_COMPILED") == "0":
         raise ImportError("MAP_REDUCE_COMPILED is 0")
-    made: Any = importlib.import_module("map_reduce._kernel")
-    if getattr(made, "VERSION", None) != VERSION:
+    _module: Any = importlib.import_module("map_reduce._kernel")
+    if getattr(_module, "VERSION", None) != VERSION:
         raise ImportError("_kernel belongs to another version: install the package again")
 except ImportError:
     compiled = None
     count_line_ends, lines_of = python_count_line_ends, python_lines_of
     kinds_of = python_kinds_of
 else:
-    compiled = made
-    count_line_ends, lines_of = made.count_line_ends, made.lines_of
-    kinds_of = made.kinds_of
+    compiled = _module
+    count_line_ends, lines_of = _module.count_line_ends, _module.lines_of
+    kinds_of = _module.kinds_of

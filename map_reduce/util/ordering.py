@@ -44,7 +44,7 @@ PLAIN = frozenset((str, bytes, int, bool))
 """Types whose values have a total order without exceptions."""
 
 _NUMBERS = frozenset((int, bool, float))
-_PECULIAR = (type(None), Real, Decimal, tuple, list, set, frozenset)
+_SPECIALLY_ORDERED = (type(None), Real, Decimal, tuple, list, set, frozenset)
 """Types whose ``<`` is not this order, at least for some of their values."""
 
 _LIBRARIES = frozenset(("numpy", "pandas"))
@@ -105,7 +105,7 @@ def less(one: Any, other: Any) -> bool:
         IncomparableError: the values cannot be ordered.
         RecursionError: a value contains itself.
     """
-    if not _are_alike(one, other):
+    if not _are_same_sequence_type(one, other):
         return _is_less(one, other)
     # For each level, from the outermost on, the elements that are still to be compared, and the
     # difference in length, which decides if all elements are equal. A recursion would fail for deep
@@ -115,7 +115,7 @@ def less(one: Any, other: Any) -> bool:
         while levels:
             pairs, otherwise = levels[-1]
             for left, right in pairs:
-                if _are_alike(left, right):
+                if _are_same_sequence_type(left, right):
                     if len(levels) > DEPTH_MAX:
                         raise _too_deep()
                     levels.append((zip(left, right, strict=False), len(left) - len(right)))
@@ -196,7 +196,7 @@ def rank(value: Any) -> Any:
                 levels.append(iter(part))
                 break
             else:
-                ranks += _rank_of_one(part)
+                ranks += _rank_scalar(part)
         else:
             levels.pop()
             if not levels:
@@ -206,7 +206,7 @@ def rank(value: Any) -> Any:
             raise _too_deep()
 
 
-def _rank_of_one(value: Any) -> tuple[Any, ...]:
+def _rank_scalar(value: Any) -> tuple[Any, ...]:
     if is_nothing(value):
         return (_NONE if value is None else _NA,)
     kind: Any = type(value)
@@ -253,7 +253,7 @@ def ranks_of(values: Sequence[Any]) -> Key | None:
         if kinds_inside <= PLAIN | _NUMBERS:
             return rank if any(map(ne, inside, inside)) else None
         return _ranks_of_kinds(kinds_inside)
-    if issubclass(kind, _PECULIAR) or _is_of_library(kind):  # type: ignore[arg-type]
+    if issubclass(kind, _SPECIALLY_ORDERED) or _is_of_library(kind):  # type: ignore[arg-type]
         return _ranks_of_kinds(kinds)
     return None
 
@@ -286,13 +286,13 @@ def in_order(
 
 
 def _in_order(values: list[Any], descending: bool) -> list[Any]:
-    nothing: list[None] = []
+    nones: list[None] = []
     if type(None) in set(map(type, values)):  # sorting is faster without them
-        something = [value for value in values if value is not None]
-        nothing = [None] * (len(values) - len(something))
-        values = something
+        present = [value for value in values if value is not None]
+        nones = [None] * (len(values) - len(present))
+        values = present
     ordered = by_rank(lambda ranked: sorted(values, key=ranked, reverse=descending), values)
-    return ordered + nothing if descending else nothing + ordered
+    return ordered + nones if descending else nones + ordered
 
 
 def by_rank(compare: Callable[[Key | None], Result], values: Sequence[Any]) -> Result:
@@ -316,7 +316,7 @@ def _incomparable(one: Any, other: Any) -> IncomparableError:
     return IncomparableError(both, both)
 
 
-def _are_alike(one: Any, other: Any) -> bool:
+def _are_same_sequence_type(one: Any, other: Any) -> bool:
     """Whether both are tuples, or both lists, and so are compared element by element."""
     return (_is_a(tuple, one) and _is_a(tuple, other)) or (_is_a(list, one) and _is_a(list, other))
 

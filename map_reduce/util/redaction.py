@@ -42,11 +42,11 @@ def split_address(address: str) -> tuple[str, str, str, str]:
     scheme, _, rest = address.partition("://")
     is_web = scheme.lower() in WEB_SCHEMES
     port = "" if scheme.lower() in S3_SCHEMES else r"(?!\d*(?:[/?#]|$))"
-    found = re.match(rf"(?!arn:)[^/?#:\[]*:{port}[^@]*@(?:[^/?#]*@)?", rest)
-    found = found or re.match(r"[^/?#]*@", rest)
+    match = re.match(rf"(?!arn:)[^/?#:\[]*:{port}[^@]*@(?:[^/?#]*@)?", rest)
+    match = match or re.match(r"[^/?#]*@", rest)
     credentials = ""
-    if found and (is_web or ":" in found[0]):  # in a store, a single name can be a container
-        credentials, rest = found[0][:-1], rest[found.end() :]
+    if match and (is_web or ":" in match[0]):  # in a store, a single name can be a container
+        credentials, rest = match[0][:-1], rest[match.end() :]
     query = re.search("[?#]", rest)
     if query is None or not (is_web or "://" in rest or re.search(_SECRET_PARAMETER, rest)):
         return scheme, credentials, rest, ""
@@ -96,10 +96,10 @@ def redact_links(text: str) -> str:
 def redact_argument(word: str) -> str:
     """Return a path or a word of a command without secrets. If it ends in an address, that address
     can contain spaces."""
-    found = re.fullmatch(r"(?s)(\s*\S*?)([A-Za-z][A-Za-z0-9+.-]+)(:/{1,2})(.*)", word)
-    if found is None:
+    match = re.fullmatch(r"(?s)(\s*\S*?)([A-Za-z][A-Za-z0-9+.-]+)(:/{1,2})(.*)", word)
+    if match is None:
         return redact_links(word)
-    before, scheme, slashes, rest = found.groups()
+    before, scheme, slashes, rest = match.groups()
     return redact(before) + redact_address(f"{scheme}://{rest}").replace("://", slashes, 1)
 
 

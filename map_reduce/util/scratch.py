@@ -43,7 +43,7 @@ def unnamed_file(folder: Path) -> BinaryIO:
 
 
 def copy_file(file: Path, to: Path) -> None:
-    """Copy what is in the file."""
+    """Copy the file's contents."""
     import shutil
 
     shutil.copyfile(file, to)
@@ -67,13 +67,15 @@ class Scratch:
     def __init__(self) -> None:
         remove_abandoned()
         self._owner_pid = os.getpid()
-        made = Path(temporary_folder(), MAKING_PREFIX + os.urandom(8).hex())
-        made.mkdir(mode=0o700)
-        self._lock = open(made / LOCK_NAME, "w")  # noqa: SIM115  # held while the node lives
+        unlocked = Path(temporary_folder(), MAKING_PREFIX + os.urandom(8).hex())
+        unlocked.mkdir(mode=0o700)
+        self._lock = open(unlocked / LOCK_NAME, "w")  # noqa: SIM115  # held while the node lives
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         # Rename the folder only now: under this name others would find it without a lock, and
         # delete it.
-        self.path = made.rename(made.with_name(PREFIX + made.name.removeprefix(MAKING_PREFIX)))
+        self.path = unlocked.rename(
+            unlocked.with_name(PREFIX + unlocked.name.removeprefix(MAKING_PREFIX))
+        )
 
     def folder(self, name: str) -> Path:
         """Return a subfolder; it is made if missing."""

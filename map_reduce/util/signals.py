@@ -21,13 +21,15 @@ SignalHandler = Callable[[int, FrameType | None], object]
 
 
 class Undisturbed:
-    """A context manager; see above. It can be nested, and does nothing in threads that run no
-    signal handlers."""
+    """A context manager that delays signal handlers until its block ends.
+
+    It can be nested, and does nothing in threads that run no signal handlers.
+    """
 
     def __init__(self) -> None:
         self._depth = 0  # in the main thread
         self._handlers: dict[int, SignalHandler] = {}
-        self._arrived: list[tuple[int, FrameType | None]] = []
+        self._pending: list[tuple[int, FrameType | None]] = []
 
     def __enter__(self) -> None:
         if threading.current_thread() is not threading.main_thread():
@@ -39,9 +41,9 @@ class Undisturbed:
             for number in SIGNALS:
                 handler = signal.getsignal(number)
                 # Not the system's handlers or a C library's; nor ours, if a finalizer enters again.
-                if callable(handler) and handler != self._note:
+                if callable(handler) and handler != self._record:
                     self._handlers[number] = handler
-                    signal.signal(number, self._note)
+                    signal.signal(number, self._record)
             self._depth = 1
         except BaseException:  # from a handler that was not replaced yet
             self._restore()
@@ -58,19 +60,19 @@ class Undisturbed:
         finally:
             self._depth = 0
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
-        self._arrived.append((number, frame))
+    def _record(self, number: int, frame: FrameType | None) -> None:
+        self._pending.append((number, frame))
 
     def _restore(self) -> None:
         """Restore all handlers, and call those whose signals have arrived. Then raise any error."""
         raised: BaseException | None = None
-        while self._handlers or self._arrived:
+        while self._handlers or self._pending:
             try:
                 for number, handler in tuple(self._handlers.items()):
                     signal.signal(number, handler)
                     self._handlers.pop(number, None)
-                while self._arrived:
-                    number, frame = self._arrived.pop(0)
+                while self._pending:
+                    number, frame = self._pending.pop(0)
                     restored = signal.getsignal(number)
                     if callable(restored):
                         restored(number, frame)

@@ -55,10 +55,10 @@ class WebServer(ThreadingHTTPServer):
         request_s_max: float,
     ) -> None:
         self._name = name
-        self._room = threading.BoundedSemaphore(requests_max)
+        self._free_slots = threading.BoundedSemaphore(requests_max)
         self._request_s_max = request_s_max
         self._lock = threading.Lock()
-        self._begun_s: dict[socket, float] = {}  # the oldest first
+        self._started_s: dict[socket, float] = {}  # the oldest first
         self.address_family = AF_INET6 if ":" in host else AF_INET
         self.request_queue_size = requests_max
         try:
@@ -79,9 +79,11 @@ class WebServer(ThreadingHTTPServer):
         self.server_close()
         self._thread.join()
         with self._lock:
-            left = list(self._begun_s)
+            left = list(self._started_s)
         for request in left:
-            _end(request, SHUT_RD)  # the thread still answers the current request, but no later one
+            _abort(
+                request, SHUT_RD
+            )  # the thread still answers the current request, but no later one
 
     def server_bind(self) -> None:
         """Bind without looking up this host's name, which can take long."""
@@ -89,27 +91,27 @@ class WebServer(ThreadingHTTPServer):
         self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if not self._room.acquire(blocking=False):
+        if not self._free_slots.acquire(blocking=False):
             with self._lock:
-                oldest = next(iter(self._begun_s), None)
+                oldest = next(iter(self._started_s), None)
             if oldest is not None:
-                _end(oldest)
-            if not self._room.acquire(timeout=MAKES_ROOM_S):
+                _abort(oldest)
+            if not self._free_slots.acquire(timeout=MAKES_ROOM_S):
                 self.shutdown_request(request)
                 return
         with self._lock:
-            self._begun_s[request] = time.monotonic()
+            self._started_s[request] = time.monotonic()
         super().process_request(request, client_address)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._room.release()
+            self._free_slots.release()
 
     def shutdown_request(self, request: Any) -> None:
         with self._lock:
-            self._begun_s.pop(request, None)
+            self._started_s.pop(request, None)
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
@@ -117,16 +119,18 @@ class WebServer(ThreadingHTTPServer):
         now_s = time.monotonic()
         with self._lock:
             late = [
-                one for one, at_s in self._begun_s.items() if now_s - at_s > self._request_s_max
+                request
+                for request, at_s in self._started_s.items()
+                if now_s - at_s > self._request_s_max
             ]
         for request in late:
-            _end(request)
+            _abort(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         log.debug("a request to %s ended early", self._name, exc_info=True)
 
 
-def _end(request: socket, how: int = SHUT_RDWR) -> None:
+def _abort(request: socket, how: int = SHUT_RDWR) -> None:
     """End a request: its thread notices at once, and closes the connection."""
     try:
         request.shutdown(how)

@@ -2,7 +2,7 @@
 
 Hashing alone gives one of n nodes about log n times its share. The paper's solution is virtual
 nodes: each node has many places on the ring. Instead, this library gives each block the best of d
-names, by the load of their owners (``ring/lookup.py``).
+names, by the load of their owners (``ring/placement.py``).
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ def held(name, number):
     return Held(name, Ballot(0, number, ME))
 
 
-def test_a_new_store_holds_nothing_and_is_nobody_else(opener, tmp_path):
+def test_a_new_store_is_empty_and_has_its_own_identity(opener, tmp_path):
     store = opener.open()
     assert store.held() == ()
     other = Opener("disk" if opener.lasts else "memory", tmp_path / "other").open()

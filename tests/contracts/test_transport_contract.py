@@ -184,7 +184,7 @@ def test_no_time_is_no_reply(world: World) -> None:
     assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
 
 
-def test_nobody_is_there(world: World) -> None:
+def test_a_call_to_an_address_without_a_listener_fails(world: World) -> None:
     gone, address = world.node(always(Done()))
     gone.close()
     for body in (Ping(), GetPiece("a block", 0, 1)):
@@ -273,7 +273,7 @@ def test_a_message_that_cannot_be_encoded_is_not_sent(world: World) -> None:
             world.transport().call(address, ask(body), PATIENCE_S)
 
 
-def test_an_address_is_taken_while_somebody_listens(world: World) -> None:
+def test_an_address_is_taken_while_a_transport_listens(world: World) -> None:
     one, address = world.node(always(Done()))
     with pytest.raises(PortTakenError, match=str(address.port)):
         world.transport().listen(address)
@@ -348,7 +348,7 @@ def test_closing_the_caller_ends_its_calls(world: World, serving: bool) -> None:
         release.set()
 
 
-def test_a_closed_transport_calls_nobody(world: World) -> None:
+def test_a_closed_transport_makes_no_calls(world: World) -> None:
     _, address = world.node(always(Done()))
     transport = world.transport()
     transport.call(address, ask(Ping()), PATIENCE_S)

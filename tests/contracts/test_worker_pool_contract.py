@@ -80,7 +80,7 @@ def let_on(way_on: Gate) -> None:
     Path(way_on.path).write_text("go on")
 
 
-def test_it_says_how_many_slots_it_has(make: Make) -> None:
+def test_the_pool_reports_its_slots(make: Make) -> None:
     with make(3) as pool:
         assert pool.slots == 3
 
@@ -156,7 +156,7 @@ def test_an_exception_that_ends_programs_ends_the_task_alone(
     assert run(pool, lambda index, item: [(item, 1)], [1]) == {1: [1]}
 
 
-def test_more_attempts_than_slots_wait_their_turn(make: Make) -> None:
+def test_attempts_beyond_the_slots_are_queued(make: Make) -> None:
     with make(2) as pool:
         ends = [
             start(pool, order(lambda index, item: [(item, item)], [n], task=n)) for n in range(20)
@@ -183,7 +183,7 @@ def test_slots_run_at_the_same_time(make: Make, gate: Gate) -> None:
         assert result_of(writer.outcome()) == {}
 
 
-def test_running_and_busy_show_what_is_under_way(
+def test_running_and_busy_show_the_current_attempts(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     assert (pool.running(), pool.busy()) == ((), 0)
@@ -199,7 +199,7 @@ def test_running_and_busy_show_what_is_under_way(
     assert pool.running() == ()
 
 
-def test_running_tells_how_far_it_is(pool: WorkerPool, gate: Gate, way_on: Gate) -> None:
+def test_running_reports_progress(pool: WorkerPool, gate: Gate, way_on: Gate) -> None:
     hold = held(gate, way_on)
     third = order(lambda index, item: hold(index, item) if index == 2 else [], ["a", "b", "c"])
     ends = start(pool, third)
@@ -235,7 +235,7 @@ def test_a_task_stopped_while_it_runs_is_not_reported(
         ),
     ],
 )
-def test_stop_takes_what_matches_out_of_the_queue(
+def test_stop_removes_matching_attempts_from_the_queue(
     pool: WorkerPool, gate: Gate, way_on: Gate, arguments: tuple[Any, ...], left: list[str]
 ) -> None:
     blocker = start(pool, order(held(gate, way_on), [1], job_id="blocker"))
@@ -283,7 +283,7 @@ def test_a_callback_may_submit(pool: WorkerPool) -> None:
     assert result_of(ends.outcome()) == {5: [1]}
 
 
-def test_close_drops_what_runs_and_waits_and_takes_no_more(
+def test_close_drops_running_and_queued_attempts_and_accepts_no_more(
     make: Make, gate: Gate, way_on: Gate
 ) -> None:
     def refuses() -> bool:

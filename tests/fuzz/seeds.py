@@ -1,4 +1,4 @@
-"""Where fuzzing begins: something right for each target, made from what there is to say.
+"""The first inputs of the fuzzer: valid examples for each target.
 
 Made anew each time, so that a message that is added is among them. What fuzzing has found
 besides is in ``corpus``.

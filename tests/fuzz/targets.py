@@ -1,4 +1,4 @@
-"""Everything that decodes bytes which somebody else may have written, one function each.
+"""The targets of the fuzzer: one function for each decoder of untrusted bytes.
 
 A target takes any bytes. It returns, or raises one of the errors that it may: everything else is a
 finding, and so is a result that is not what it should be. ``run.py`` feeds them with bytes that

@@ -110,12 +110,12 @@ def test_other_results_become_a_dict(results):
     assert (type(held), held) == (BroadcastDict, {"first": 1, **results})
 
 
-def test_equal_keys_are_told_of():
+def test_equal_keys_are_reported():
     with pytest.raises(BadKeyError, match="1 of the 2 results"):
         arrived(pickles_of({"a": 1}) * 2)
 
 
-def test_wrong_uses_raise_what_they_do_with_a_dict():
+def test_wrong_uses_raise_the_same_errors_as_a_dict():
     held = arrived(pickles_of({"a": 1}))
     assert isinstance(held, compiled.Lookup)
     for use in (lambda: held[[]], lambda: [] in held, lambda: held.get(([],)), held.get):

@@ -1,4 +1,4 @@
-"""The compiled loops do what their twins in Python do, or leave it to them."""
+"""The compiled loops give the same results as the Python loops, or leave the work to them."""
 
 from __future__ import annotations
 
@@ -67,9 +67,6 @@ def test_one_of_another_version_is_left_aside():
         timeout=60,
     )
     assert told.stdout == "None ['a']\n"
-
-
-# ---------------------------------------------------------------------- text
 
 
 def outcome_of(function, *given):
@@ -143,7 +140,7 @@ def test_lines_one_at_a_time_whatever_map_does_with_them(data, names):
 
 
 @only_compiled
-def test_a_line_that_nobody_holds_is_written_again_and_ends_where_it_should():
+def test_an_unreferenced_line_object_is_reused_with_the_right_length():
     lines = loops.AsciiLines(b"123456.5\n12\n")
     place = id(next(lines))
     others = [
@@ -210,9 +207,6 @@ def test_a_text_is_found_where_bytes_find_it(data, pad):
 def test_no_text_is_not_looked_for(text, start):
     with pytest.raises(ValueError, match="not empty"):
         loops.find(b"abc", text, start)
-
-
-# ---------------------------------------------------------------------- pairs
 
 
 class Level(IntEnum):
@@ -445,7 +439,7 @@ def test_signals_are_handled_however_many_pairs_a_list_has(interrupt, monkeypatc
 
 
 @only_compiled
-def test_other_threads_have_their_turn_however_many_pairs_there_are():
+def test_other_threads_can_run_however_many_pairs_there_are():
     ran: list = []
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))
@@ -454,9 +448,6 @@ def test_other_threads_have_their_turn_however_many_pairs_there_are():
     going_on.set()
     assert loops.add_from({}, islice(without_end, 10**8), None) < 10**8
     thread.join()
-
-
-# ---------------------------------------------------------------------- lists
 
 
 @only_compiled
@@ -610,8 +601,6 @@ def test_no_memory_is_kept():
         tracemalloc.stop()
     assert after - before < 10_000
 
-
-# ---------------------------------------------------------------------- lists
 
 hard_texts = st.text(alphabet="ab\0é漢😀\ud800", max_size=12)
 numbers = st.one_of(
@@ -788,7 +777,7 @@ def test_the_free_half_of_a_huge_page_is_given_back_while_the_other_is_in_use():
 
 
 @only_compiled
-def test_no_reference_to_what_is_in_lists_is_lost_or_kept():
+def test_reference_counts_of_list_items_stay_right():
     key, value = "".join(["ke", "y"]), ["value"]
     held = [sys.getrefcount(thing) for thing in (key, value)]
     for _ in range(100):

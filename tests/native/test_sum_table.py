@@ -443,7 +443,7 @@ def test_signals_are_handled_however_many_pairs_there_are(interrupt):
     assert 1 < items_of(table)[0][1] < 10**6
 
 
-def test_other_threads_have_their_turn():
+def test_other_threads_can_run():
     ran: list[None] = []
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))

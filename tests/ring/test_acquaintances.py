@@ -1,3 +1,5 @@
+"""The members and addresses that a member remembers besides its successor list."""
+
 from __future__ import annotations
 
 from hypothesis import given
@@ -27,7 +29,7 @@ def test_the_view_keeps_the_nearest_and_of_each_the_latest(learnt: list[Member])
         assert acquaintances.view() == tuple(nearest)
 
 
-def test_nobody_is_acquainted_with_itself() -> None:
+def test_a_member_is_not_in_its_own_view() -> None:
     acquaintances = Acquaintances(ME)
     acquaintances.learn([Member(ME.address, 7)])
     acquaintances.remember_seeds([ME.address])
@@ -45,7 +47,7 @@ def test_forgetting_an_earlier_incarnation_keeps_the_later() -> None:
     assert acquaintances.view() == ()
 
 
-def test_the_remembered_are_bounded_and_take_turns() -> None:
+def test_remembered_addresses_are_bounded_and_rotate() -> None:
     acquaintances = Acquaintances(ME)
     for member in CROWD[::2]:
         acquaintances.remember_dropped(member)

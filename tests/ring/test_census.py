@@ -1,3 +1,5 @@
+"""The census finds every node, also in a broken ring."""
+
 from __future__ import annotations
 
 from small_ring import SmallRing, settled
@@ -48,7 +50,7 @@ def test_the_dead_that_are_still_counted_on_are_named_with_the_reason():
     assert flaws(after.ring(), 4) == []
 
 
-def test_a_restarted_member_that_others_still_name_is_told_apart():
+def test_a_restarted_member_that_others_still_name_counts_as_silent():
     ring = settled(ADDRESSES[:4], successors_max=4)
     ring.new(ADDRESSES[2])  # another incarnation, in no ring yet
     found = perform(census([ADDRESSES[0]]), ring.ask)
@@ -76,7 +78,7 @@ def test_a_cut_off_member_is_named():
     assert found.silent
 
 
-def test_nobody_answers():
+def test_a_census_in_which_no_node_answers():
     found = perform(census([ADDRESSES[0]]), SmallRing().ask)
     assert found.places == ()
     assert found.ring() == {}

@@ -1,3 +1,5 @@
+"""When the failure detector suspects a member, and when it declares it dead."""
+
 from __future__ import annotations
 
 import pytest

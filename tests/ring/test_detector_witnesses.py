@@ -132,7 +132,7 @@ def test_clocks_that_drift_apart_do_not_bring_back_the_dead() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_a_confirmation_is_withdrawn_by_who_gave_it() -> None:
+def test_a_witness_can_withdraw_its_confirmation() -> None:
     times = Times(members=6)
     times.silent(1)
     for other in OTHERS[:2]:
@@ -153,7 +153,7 @@ def test_a_node_without_witnesses_waits_six_times_as_long() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_a_node_that_hears_nobody_is_isolated_until_it_hears_somebody() -> None:
+def test_a_node_is_isolated_until_any_member_answers() -> None:
     times = Times(members=6)
     times.detector.heard(PEER)
     times.silent(9)
@@ -214,7 +214,7 @@ def test_a_refutation_gives_all_its_time_again() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_an_account_tells_what_reached_oneself_only() -> None:
+def test_an_account_reports_only_direct_contact() -> None:
     times = Times(members=4)
     other = OTHERS[0]
     assert times.detector.account(other) == Account(other, None, False, False, False)

@@ -1,3 +1,5 @@
+"""The finger table: which starts are looked up, and which owners are kept."""
+
 from __future__ import annotations
 
 from hypothesis import given

@@ -1,3 +1,5 @@
+"""Each invariant of the ring detects its violations."""
+
 from __future__ import annotations
 
 from itertools import pairwise
@@ -75,7 +77,7 @@ def test_r5_an_earlier_incarnation_does_not_stand_for_the_member() -> None:
     assert B not in principals(states)
 
 
-def test_r5_an_earlier_incarnation_at_the_end_of_a_list_does_not_hide_who_is_before_it() -> None:
+def test_r5_an_earlier_incarnation_that_ends_a_list_hides_no_skipped_member() -> None:
     """Else B would be a principal only for as long as C lives again."""
     old = Member(C.address, 0)
     with_c = ring_of(

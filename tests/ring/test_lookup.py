@@ -1,3 +1,5 @@
+"""Lookups find the owner, also if members on the way are dead."""
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -119,7 +121,7 @@ def test_an_owner_that_few_know_is_found_through_the_one_behind_it() -> None:
     assert perform(lookup(b.me.identifier, [a.me.address]), ring.ask)[0] == b.me
 
 
-def test_no_answer_names_who_was_asked_and_why() -> None:
+def test_a_failed_lookup_names_the_members_asked_and_their_errors() -> None:
     ring = SmallRing()
     outside = ring.new(Address("outside", 1))
     gone = Address("gone", 2)
@@ -130,7 +132,7 @@ def test_no_answer_names_who_was_asked_and_why() -> None:
     assert "; outside:1 is not in the ring" in text
 
 
-def test_nobody_to_ask_is_said_plainly() -> None:
+def test_a_lookup_without_addresses_has_a_clear_error() -> None:
     with pytest.raises(Unreachable, match="no address is known"):
         perform(lookup(Identifier(7), []), SmallRing().ask)
 

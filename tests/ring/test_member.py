@@ -1,3 +1,5 @@
+"""The Chord protocol of one member, in small rings."""
+
 from __future__ import annotations
 
 import pytest
@@ -252,7 +254,7 @@ def test_every_member_names_all_members_unless_it_cannot_know_them() -> None:
     assert small.up[A].members() is None, "there may be more"
 
 
-def test_contacts_are_whoever_is_known() -> None:
+def test_contacts_are_all_known_addresses() -> None:
     ring = settled([A, B, C])
     gone = Address("gone", 1)
     ring.up[A].acquaintances.remember_seeds([gone])

@@ -47,7 +47,7 @@ def fullest(ring, choices, blocks=8000):
     return max(placement.loads.values()) * len(ring) / blocks
 
 
-def test_choices_even_out_what_nodes_own():
+def test_choices_balance_the_load_of_owners():
     ring = members(100)
     one, two, four = (fullest(ring, choices) for choices in (1, 2, CHOICES))
     assert one > 3

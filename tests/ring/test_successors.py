@@ -1,3 +1,5 @@
+"""The rules of a successor list."""
+
 from __future__ import annotations
 
 from hypothesis import given

@@ -1,3 +1,5 @@
+"""A survey lists the members of a ring in order."""
+
 from __future__ import annotations
 
 import pytest
@@ -38,7 +40,7 @@ def test_a_survey_goes_on_past_the_dead() -> None:
     assert {member.address for member in found} >= set(ring.up)
 
 
-def test_a_survey_that_nobody_answers_says_so() -> None:
+def test_a_survey_without_answers_raises() -> None:
     ring = SmallRing()
     ring.new(ADDRESSES[0])
     with pytest.raises(Unreachable, match=r"; gone:1 does not answer; .* is not in the ring"):

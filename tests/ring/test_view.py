@@ -1,3 +1,5 @@
+"""The membership view and its gossip."""
+
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -46,10 +48,10 @@ def test_the_view_does_not_depend_on_the_order_of_sightings(
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     merged(other, *shuffled)
     best: dict[Address, Sighting] = {}
-    for told in sightings:
-        known = best.get(told.member.address, told)
-        best[told.member.address] = max(known, told, key=rank)
-    alive = [told.member for told in best.values() if not told.gone]
+    for reported in sightings:
+        known = best.get(reported.member.address, reported)
+        best[reported.member.address] = max(known, reported, key=rank)
+    alive = [reported.member for reported in best.values() if not reported.gone]
     expected = sorted(alive, key=lambda m: distance(ME.identifier, m.identifier))
     assert view.living() == other.living() == tuple(expected)
     assert view.digests() == other.digests()
@@ -69,8 +71,8 @@ def test_a_member_that_left_is_distinguished_from_one_that_died() -> None:
         assert not one.has_left(A)
 
 
-def rank(told: Sighting) -> tuple[int, int, bool]:
-    return told.member.incarnation, told.version, told.gone
+def rank(reported: Sighting) -> tuple[int, int, bool]:
+    return reported.member.incarnation, reported.version, reported.gone
 
 
 @given(
@@ -97,7 +99,7 @@ def exchange(asker: MembershipView, asked: MembershipView, me: Member) -> None:
     merged(asker, *asked.news(100.0), *rest)
 
 
-def test_a_death_is_not_undone_by_who_has_not_heard_of_it() -> None:
+def test_stale_gossip_does_not_revive_a_dead_member() -> None:
     view = MembershipView(ME)
     merged(view, living(A), gone(A), living(A))
     view.learn([A])
@@ -169,19 +171,19 @@ def test_a_member_that_asks_learns_that_it_is_called_gone() -> None:
     assert view.differing((), A, 100.0) == (gone(A, 0, 10.0),)
 
 
-def test_news_is_told_some_times_the_latest_first_and_then_no_more() -> None:
+def test_news_is_sent_latest_first_and_a_limited_number_of_times() -> None:
     view = MembershipView(ME)
     view.tell_nothing()
     merged(view, living(A))
     merged(view, living(B))
     assert view.news(100.0) == (living(B), living(A))
     assert view.has_fresh_news
-    told = sum(bool(view.news(100.0)) for _ in range(100))
-    assert 3 <= told < 20
+    reported = sum(bool(view.news(100.0)) for _ in range(100))
+    assert 3 <= reported < 20
     assert not view.has_fresh_news
 
 
-def test_digests_tell_sectors_apart() -> None:
+def test_digests_distinguish_sectors() -> None:
     view, other = MembershipView(ME), MembershipView(ME)
     for each in (view, other):
         merged(each, *map(living, CROWD[::2]))
@@ -230,11 +232,11 @@ def test_differing_sectors_are_answered_with_all_their_known_members(
     asked = list(view.digests())
     for sector in range(other, SECTORS, 3):
         asked[sector] ^= 1
-    told = view.differing(asked, None, 1000.0)
+    reported = view.differing(asked, None, 1000.0)
     known = [me, *view.living(), *(m for m in buried if view.is_gone(m))]
     wanted = [m for m in known if m.identifier * SECTORS >> 160 in range(other, SECTORS, 3)]
-    assert [sighting.member for sighting in told] == wanted
-    assert all(view.sighting(t.member.address, 1000.0) == t for t in told)
+    assert [sighting.member for sighting in reported] == wanted
+    assert all(view.sighting(t.member.address, 1000.0) == t for t in reported)
 
 
 @given(many, st.integers(0, 400))

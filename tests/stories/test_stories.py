@@ -75,15 +75,15 @@ def tell(name: str) -> str:
 
 def _without_repetitions(lines: list[str]) -> list[str]:
     """Leave out rounds that change nothing: what was told before in the same words."""
-    told: set[str] = set()
+    printed: set[str] = set()
     kept = []
     for line in lines:
         words = line.split("ms  ", 1)[1]
         if words.startswith((" ", "***")):
-            told.clear()
-        if words not in told:
+            printed.clear()
+        if words not in printed:
             kept.append(line)
-        told.add(words)
+        printed.add(words)
     return kept
 
 

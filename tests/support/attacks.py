@@ -1,4 +1,4 @@
-"""What somebody does to a ring who can reach its ports and belongs to nobody's cluster.
+"""Attacks on a test's own ring by a process that can reach its ports but has no credentials.
 
     python tests/support/attacks.py MARKER HOST:PORT... [--certs FOLDER]
 

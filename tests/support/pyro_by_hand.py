@@ -1,4 +1,4 @@
-"""A raw end to set against the transport: frames made by hand; and a node that they are sent to."""
+"""A raw client that builds Pyro4 frames by hand, and a node to send them to."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from map_reduce.transport.credentials import (
     KEY_NAME,
     Certificates,
     Token,
-    _stamp_of,
+    _stamp_files,
     load,
 )
 from map_reduce.transport.pyro import PyroTransport
@@ -50,9 +50,6 @@ def serve(transport: Transports) -> Serve:
 @pytest.fixture
 def client(transport: Transports, tmp_path: Path) -> PyroTransport:
     return transport(Certificates(make_folder(tmp_path / "bob", Role.CLIENT)))
-
-
-# ------------------------------------------------------------------ what is refused when it is read
 
 
 def unusable(folder: Path) -> str:
@@ -148,9 +145,6 @@ def test_soon_out_of_date(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
     assert "certs renew" in caplog.text
 
 
-# ------------------------------------------------------------------ where a node may listen
-
-
 def test_only_hosts_in_the_certificate_are_listened_on(
     transport: Transports, tmp_path: Path
 ) -> None:
@@ -186,9 +180,6 @@ def test_names_are_listened_on_and_called(
         assert caller.call(address, request, PATIENCE_S) == Done()
     with pytest.raises(NotTrusted, match="for another address"):
         client.call(Address("127.0.0.1", address.port), PING_REQUEST, PATIENCE_S)
-
-
-# ------------------------------------------------------------------ who is let in, and believed
 
 
 def test_a_client_and_a_node_are_let_in_on_both_planes(
@@ -350,9 +341,6 @@ def test_a_server_of_an_older_tls_is_refused(
         client.call(address, PING_REQUEST, PATIENCE_S)
 
 
-# ------------------------------------------------------------------ renewal
-
-
 def test_renewed_certificates_are_used_for_new_connections(
     serve: Serve, transport: Transports, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -375,12 +363,12 @@ def test_renewed_certificates_are_used_for_new_connections(
 
 
 def test_renewed_certificates_are_found_whatever_time_an_archive_gives_them(tmp_path: Path) -> None:
-    former = _stamp_of(make_folder(tmp_path))
+    former = _stamp_files(make_folder(tmp_path))
     key = tmp_path / KEY_NAME
     status = key.stat()
     key.write_bytes(key.read_bytes()[::-1])  # as long as before, in the same place on the disk
     os.utime(key, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert _stamp_of(tmp_path) != former
+    assert _stamp_files(tmp_path) != former
 
 
 def test_files_in_the_middle_of_a_change_do_no_harm(

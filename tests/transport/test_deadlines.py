@@ -1,4 +1,4 @@
-"""How much more time others get, by what was measured."""
+"""Request timeouts grow with measured delays."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Clock:
 def test_a_node_whose_threads_wake_in_time_allows_nothing_more() -> None:
     lateness = Lateness(Clock())
     assert lateness.allowance_s == 0
-    lateness.note(Lateness.LATE_S_MIN / 2)
+    lateness.note(Lateness.DELAY_S_MIN / 2)
     assert lateness.allowance_s == 0
 
 
-def test_a_node_that_runs_late_allows_more_for_a_while() -> None:
+def test_a_node_whose_threads_wake_late_lengthens_timeouts_for_a_while() -> None:
     clock = Clock()
     lateness = Lateness(clock)
     lateness.note(0.1)

@@ -1,4 +1,4 @@
-"""Batches to peers that form by themselves."""
+"""How queued items are grouped into batches for each peer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def outbox(items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX):
     return Outbox(items_max=items_max, bytes_max=bytes_max, senders_max=senders_max)
 
 
-def test_to_an_idle_peer_an_item_goes_at_once_and_what_comes_up_meanwhile_goes_together():
+def test_the_first_item_goes_at_once_and_later_items_are_batched():
     box = outbox()
     box.put("a", 1, "first", 1)
     assert box.wants_sender()

@@ -58,7 +58,7 @@ def test_frames_are_those_of_pyro4(ends: tuple[Channel, Channel]) -> None:
     assert by_pyro4 == Hand.frame(INVOKE, b"head body", sequence=3)
 
 
-def test_frames_one_after_another_are_told_apart(ends: tuple[Channel, Channel]) -> None:
+def test_consecutive_frames_are_separated(ends: tuple[Channel, Channel]) -> None:
     for number in range(5):
         ends[0].send(INVOKE, number, b"", b"x" * number, soon())
     for number in range(5):
@@ -78,7 +78,9 @@ def test_memory_is_taken_as_bytes_come(ends: tuple[Channel, Channel]) -> None:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 23, 24, 30])
-def test_an_end_is_told_as_before_or_midway(ends: tuple[Channel, Channel], sent: int) -> None:
+def test_a_lost_connection_says_whether_a_frame_had_begun(
+    ends: tuple[Channel, Channel], sent: int
+) -> None:
     ends[0].sock.sendall(Hand.frame(INVOKE, b"0123456789")[:sent])
     ends[0].close()
     with pytest.raises(ConnectionLost) as caught:
@@ -86,7 +88,7 @@ def test_an_end_is_told_as_before_or_midway(ends: tuple[Channel, Channel], sent:
     assert caught.value.midway is (sent > 0)
 
 
-def test_a_cut_wakes_who_waits(ends: tuple[Channel, Channel]) -> None:
+def test_cutting_a_channel_wakes_its_reader(ends: tuple[Channel, Channel]) -> None:
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(ends[1].receive, (INVOKE,), soon())
         ends[1].cut()

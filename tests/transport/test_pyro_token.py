@@ -35,7 +35,7 @@ from map_reduce.transport.credentials import Token
 OTHER = Token(bytes(32))
 
 
-def test_a_client_with_another_token_is_told_so(node: Node, transport: Transports) -> None:
+def test_a_client_with_another_token_gets_an_explanation(node: Node, transport: Transports) -> None:
     stranger = transport(OTHER)
     for request in (PING_REQUEST, PIECE_REQUEST):
         with pytest.raises(NotTrusted, match=r"does not have this user's token"):
@@ -52,7 +52,7 @@ def test_a_wrong_proof_is_the_end(node: Node, hands: Hands) -> None:
     assert node.handled == []
 
 
-def test_a_proof_that_was_heard_is_of_no_use(node: Node, hands: Hands) -> None:
+def test_an_overheard_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
     """All that an honest caller sent, sent once more."""
     heard: list[bytes] = []
     honest = hands(node.address)

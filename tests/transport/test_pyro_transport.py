@@ -84,7 +84,7 @@ def test_causes_are_in_the_text(client: PyroTransport) -> None:
         client.call(address, PING, PATIENCE_S)
 
 
-def test_a_node_that_cannot_answer_yet_keeps_nobody_waiting(
+def test_a_node_refuses_connections_until_it_serves(
     client: PyroTransport, transport: Transports
 ) -> None:
     starting = transport()

@@ -1,4 +1,4 @@
-"""Threads that somebody owns."""
+"""The thread pool and the periodic loop, and how they close."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_a_loop_calls_each_step_when_it_is_due():
     assert not [t for t in threading.enumerate() if t.name == "rounds-z"]
 
 
-def test_a_loop_tells_for_how_long_its_step_has_run():
+def test_a_loop_reports_how_long_its_step_has_run():
     begun, go_on = threading.Event(), threading.Event()
 
     def step():

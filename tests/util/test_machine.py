@@ -78,7 +78,7 @@ def test_a_container_sees_its_own_group_as_the_root(groups: Groups) -> None:
     assert groups.memory_mb() == 48
 
 
-def test_version_2_what_is_left_in_the_fullest_group(
+def test_cgroup_v2_headroom_is_that_of_the_fullest_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.of_process.write_text("0::/pod/container\n")
@@ -100,7 +100,7 @@ def test_version_2_what_is_left_in_the_fullest_group(
     assert room.look() is None
 
 
-def test_version_1_what_is_left(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cgroup_v1_headroom(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
     groups.of_process.write_text("4:memory:/docker/0123\n")
     groups.write("memory/memory.limit_in_bytes", 64 * MIB)
     groups.write("memory/memory.usage_in_bytes", 60 * MIB)
@@ -116,7 +116,7 @@ def test_version_1_what_is_left(groups: Groups, monkeypatch: pytest.MonkeyPatch)
         assert room.look() == Room(left_mb * MIB, 64 * MIB)
 
 
-def test_a_group_that_tells_only_its_limit_is_not_watched(groups: Groups) -> None:
+def test_a_group_without_usage_figures_is_not_watched(groups: Groups) -> None:
     groups.of_process.write_text("0::/pod\n")
     groups.write("cgroup.controllers", "memory")
     groups.write("pod/memory.max", 64 * MIB)

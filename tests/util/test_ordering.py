@@ -61,7 +61,7 @@ def by_comparing(one, other):
 
 @few
 @given(values_of_a_kind)
-def test_it_is_total_and_what_sorting_goes_by(values):
+def test_the_order_is_total_and_sorting_follows_it(values):
     for one in values:
         assert not less(one, one)
         for other in values:

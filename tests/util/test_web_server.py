@@ -1,4 +1,4 @@
-"""Nobody who is slow holds up the others."""
+"""A slow client of the web server does not delay other clients."""
 
 from __future__ import annotations
 

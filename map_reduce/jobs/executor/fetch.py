@@ -5,7 +5,7 @@ job's bytes come this way, in threads of this module, and resuming a generator f
 slow it down. The simulator of jobs has its own fetcher.
 
 The number and size of the requests to each other node are limited by a *link*: a lane
-(``transport/threads.py``) with a pace, which is adapted to the time that its requests take
+(``transport/lanes.py``) with a pace, which is adapted to the time that its requests take
 (:class:`FetchWindow`). All attempts of the node share the links.
 """
 

@@ -1,4 +1,4 @@
-"""The three kinds of values that stand in a frame."""
+"""The three kinds of frame bodies: calls, results and greetings."""
 
 from __future__ import annotations
 

@@ -58,9 +58,6 @@ def slow_pace() -> LinkSpeed:
     return pace
 
 
-# ------------------------------------------------------------------ when it pays
-
-
 def test_nothing_is_tried_where_nothing_is_known() -> None:
     assert not LinkSpeed("somewhere", Sharing()).try_packing(4 * MIB)
 
@@ -154,7 +151,7 @@ def test_a_frame_already_deflated_is_sent_if_sending_it_saves_time() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 4 * MIB), st.floats(0, 10)), min_size=1))
-def test_the_pace_lies_between_what_was_measured(measured: list[tuple[int, float]]) -> None:
+def test_the_link_speed_lies_between_the_measurements(measured: list[tuple[int, float]]) -> None:
     pace = LinkSpeed("somewhere", Sharing())
     for number, (size_bytes, network_s) in enumerate(measured):
         pace.took(size_bytes, network_s, number * 100.0)
@@ -205,11 +202,8 @@ def test_the_speed_of_a_shared_link_is_that_of_all_its_connections() -> None:
 def test_a_host_is_one_whatever_its_connections() -> None:
     paces = Paces()
     for host in [*map(str, range(5000)), "here"]:
-        assert paces.packer(host)._pace is paces.packer(host)._pace
+        assert paces.packer(host)._speed is paces.packer(host)._speed
     assert len(paces._paces) <= 1024
-
-
-# ------------------------------------------------------------------ what the kernel says
 
 
 @pytest.fixture
@@ -228,7 +222,7 @@ def read_all(sock: socket.socket, size: int) -> None:
 
 
 @on_linux
-def test_a_slow_network_is_told(sockets: tuple[socket.socket, socket.socket]) -> None:
+def test_a_slow_network_is_logged(sockets: tuple[socket.socket, socket.socket]) -> None:
     sender, receiver = sockets
     sender.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, SLOW_BYTES_PER_S)
     with ThreadPoolExecutor(1) as threads:
@@ -260,14 +254,11 @@ def test_a_receiver_that_does_not_read_is_no_slow_network(
     assert told_at_end.network_s < waited_s
 
 
-def test_a_socket_that_is_gone_tells_nothing(
+def test_a_closed_socket_has_no_counters(
     sockets: tuple[socket.socket, socket.socket],
 ) -> None:
     sockets[0].close()
     assert read_gauge(sockets[0]) is None
-
-
-# ------------------------------------------------------------------ frames
 
 
 @pytest.fixture
@@ -344,9 +335,6 @@ def test_a_body_up_to_its_bound_is_inflated(body: bytes, bound: int) -> None:
 def test_any_bytes_inflate_or_are_refused(packed: bytes, cut: int) -> None:
     with contextlib.suppress(ProtocolError):
         assert len(unpack(bytearray(packed[:cut]), 100)) <= 100
-
-
-# ------------------------------------------------------------------ between nodes
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Signals of the script, while its main thread is inside the node."""
+"""Signal handlers are deferred while the script's main thread is inside its node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections that only take room: silent, slow, reset, too many. Others are still answered."""
+"""Silent, slow, reset or too many connections do not keep a node from answering others."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def never_reads_its_replies(hand: Hand) -> None:
     ],
     ids=lambda behave: behave.__name__,
 )
-def test_idlers_beyond_the_bound_keep_nobody_out(
+def test_idle_connections_beyond_the_limit_block_no_caller(
     node: Node, hands: Hands, until: Until, behave: Callable[[Hand], None]
 ) -> None:
     for _ in range(5 * FEW):
@@ -121,7 +121,7 @@ def test_resets_while_every_handler_is_at_work(
     node.assert_unharmed()
 
 
-def test_a_newcomer_for_whom_there_is_no_memory_costs_nobody_else(
+def test_a_connection_that_finds_no_memory_does_not_affect_others(
     node: Node,
     hands: Hands,
     until: Until,

@@ -54,7 +54,7 @@ def ref_of(name: str, digest: bytes = bytes(DIGEST_BYTES)) -> BlockRef:
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_a_client_may_ask_what_is_in_the_table_and_nothing_else(kind: type[Message]) -> None:
+def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
     reason = refusal(CLIENT, Request("", None, blank(kind)))
     if kind.__name__ in CLIENTS_ASK:
         assert reason is None
@@ -79,7 +79,7 @@ def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["map", "result"])
-def test_a_client_does_not_store_what_workers_make(kind: str) -> None:
+def test_a_client_cannot_store_task_outputs(kind: str) -> None:
     name = f"{JOB}/{kind}/0.0.0"
     body = PutPiece(ref_of(name), 0, b"x")
     assert name in str(refusal(CLIENT, Request("", None, body)))
@@ -124,7 +124,7 @@ def test_a_client_may_store_its_own_blocks() -> None:
         assert refusal(CLIENT, Request("", None, PutPiece(ref_of(name), 0, b"x"))) is None
 
 
-def test_within_a_process_and_a_user_hosts_are_not_told_apart() -> None:
+def test_hosts_are_not_checked_within_a_process_or_with_a_token() -> None:
     anybody = Caller(Role.NODE, "x")
     assert refusal(anybody, Request("", Member(Address("anywhere", 1), 1), Ping())) is None
 

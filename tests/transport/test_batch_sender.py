@@ -190,9 +190,7 @@ def test_one_that_cannot_be_encoded_does_no_harm_to_the_others(post, heard):
     assert answers[1] == Done()
 
 
-def test_all_of_a_batch_whose_peer_dies_hear_of_it_and_what_comes_later_is_tried(
-    post, network, heard
-):
+def test_all_items_of_a_batch_fail_if_its_peer_dies_and_later_items_are_sent(post, network, heard):
     gate = network.gates[NODE.address] = threading.Event()
     put(post, heard, 0, 1)
     post.flush()
@@ -209,7 +207,7 @@ def test_all_of_a_batch_whose_peer_dies_hear_of_it_and_what_comes_later_is_tried
     assert network.requests == [(NODE.address, [3])]
 
 
-def test_peers_that_do_not_answer_delay_nobody_else(post, network, heard):
+def test_a_silent_peer_does_not_delay_other_peers(post, network, heard):
     gate = threading.Event()
     for number in range(SENDERS_MAX - 1):
         silent = Member(Address("silent", number), 1)
@@ -224,7 +222,7 @@ def test_peers_that_do_not_answer_delay_nobody_else(post, network, heard):
     heard.await_all(2 + 3 * (SENDERS_MAX - 1))
 
 
-def test_a_fault_where_one_is_heard_does_no_harm_to_the_others(post, network, heard):
+def test_a_failing_callback_does_not_affect_other_items(post, network, heard):
     def fault(answer):
         raise ZeroDivisionError
 
@@ -257,7 +255,7 @@ def test_a_fault_of_the_handler_in_one_is_that_ones_alone():
     assert "ZeroDivisionError" in fault.reason
 
 
-def test_closing_awaits_what_is_under_way_and_drops_what_waits(network, heard):
+def test_closing_awaits_batches_in_flight_and_drops_queued_items(network, heard):
     post = post_of(network)
     gate = network.gates[NODE.address] = threading.Event()
     put(post, heard, 0)
@@ -276,7 +274,7 @@ def test_closing_awaits_what_is_under_way_and_drops_what_waits(network, heard):
     assert network.requests == [(NODE.address, [0])]
 
 
-def test_the_defect_of_a_transport_is_heard_of(post, network, heard):
+def test_an_unexpected_transport_error_reaches_the_callback(post, network, heard):
     def call(peer, request, timeout_s):
         raise ZeroDivisionError
 
@@ -284,9 +282,6 @@ def test_the_defect_of_a_transport_is_heard_of(post, network, heard):
     put(post, heard, 1, 2)
     post.flush()
     assert [type(answer) for answer in heard.await_all(2)] == [ClusterError] * 2
-
-
-# ------------------------------------------------------------------ a master's orders
 
 
 SPEC = SimpleNamespace(functions=Functions(b"", None, b""), rules=TaskRules())
@@ -338,7 +333,7 @@ def recording(call, told):
     return record
 
 
-def test_a_scheduler_is_told_of_each_of_its_orders(orders, network, said):
+def test_a_scheduler_gets_the_answer_to_each_order(orders, network, said):
     network.answers = {1: Busy(), 2: No("no such thing")}
     for task in range(3):
         orders.start(start(task))
@@ -350,7 +345,7 @@ def test_a_scheduler_is_told_of_each_of_its_orders(orders, network, said):
     assert "no such thing" in third.reason
 
 
-def test_a_scheduler_is_told_of_each_order_that_its_node_did_not_answer(orders, network, said):
+def test_a_scheduler_gets_an_error_for_each_unanswered_order(orders, network, said):
     network.dead.add(NODE.address)
     for task in range(3):
         orders.start(start(task))

@@ -1,0 +1,11 @@
+/* Settings of malloc and of Python's arena allocator that make tasks faster. */
+
+#ifndef MAP_REDUCE_ALLOCATOR_H
+#define MAP_REDUCE_ALLOCATOR_H
+
+#include "support.h"
+
+/* Add these functions to the module. -1: an exception. */
+int add_allocator_functions(PyObject *module);
+
+#endif

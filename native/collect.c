@@ -1,0 +1,326 @@
+/* See collect.h. */
+
+#include "collect.h"
+
+/* Whether a key needs no normalising (execution/shuffle/keys.py): hashing it cannot fail, and equal keys are equal
+ * in every process. */
+static int
+is_plain(PyObject *key)
+{
+    return PyUnicode_CheckExact(key) || PyLong_CheckExact(key) || PyBytes_CheckExact(key);
+}
+
+static int
+is_plain_key(PyObject *key)
+{
+    if (is_plain(key)) {
+        return 1;
+    }
+    if (!PyTuple_CheckExact(key)) {
+        return 0;
+    }
+    for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(key); at++) {
+        if (!is_plain(PyTuple_GET_ITEM(key, at))) {
+            return 0;
+        }
+    }
+    return 1;
+}
+
+static int
+is_plain_pair(PyObject *pair)
+{
+    return PyTuple_CheckExact(pair) && PyTuple_GET_SIZE(pair) == 2 &&
+           is_plain_key(PyTuple_GET_ITEM(pair, 0));
+}
+
+/* Collects one pair. 1: done; 0: it is not plain, and nothing was done; -1: an exception. */
+typedef int (*Take)(PyObject *into, PyObject *also, PyObject *pair);
+
+/* sums[key] = sums.get(key, 0) + value, or ``each`` in place of the value, where it is not NULL. */
+static int
+take_sum(PyObject *sums, PyObject *each, PyObject *pair)
+{
+    if (!is_plain_pair(pair)) {
+        return 0;
+    }
+    PyObject *key = PyTuple_GET_ITEM(pair, 0);
+    PyObject *value = each == NULL ? PyTuple_GET_ITEM(pair, 1) : each;
+    if (!PyLong_CheckExact(value)) {
+        return 0;
+    }
+    PyObject *sum = PyDict_GetItemWithError(sums, key);
+    if (sum == NULL) {
+        return PyErr_Occurred() || PyDict_SetItem(sums, key, value) < 0 ? -1 : 1;
+    }
+    if (!PyLong_CheckExact(sum)) {
+        return 0;
+    }
+    PyObject *total = PyNumber_Add(sum, value);
+    if (total == NULL) {
+        return -1;
+    }
+    int failed = PyDict_SetItem(sums, key, total);
+    Py_DECREF(total);
+    return failed < 0 ? -1 : 1;
+}
+
+/* groups[key] = a list of the first ``count`` values of an array. -1: an exception. */
+static int
+set_list(PyObject *groups, PyObject *key, PyObject *const *values, Py_ssize_t count)
+{
+    PyObject *list = PyList_New(count);
+    if (list == NULL) {
+        return -1;
+    }
+    for (Py_ssize_t at = 0; at < count; at++) {
+        Py_INCREF(values[at]);
+        PyList_SET_ITEM(list, at, values[at]);
+    }
+    int failed = PyDict_SetItem(groups, key, list);
+    Py_DECREF(list);
+    return failed < 0 ? -1 : 0;
+}
+
+/* groups[key].append(value), with a new list where there is none. */
+static int
+take_group(PyObject *groups, PyObject *Py_UNUSED(also), PyObject *pair)
+{
+    if (!is_plain_pair(pair)) {
+        return 0;
+    }
+    PyObject *key = PyTuple_GET_ITEM(pair, 0);
+    PyObject *value = PyTuple_GET_ITEM(pair, 1);
+    PyObject *list = PyDict_GetItemWithError(groups, key);
+    if (list == NULL) {
+        return PyErr_Occurred() || set_list(groups, key, &value, 1) < 0 ? -1 : 1;
+    }
+    if (!PyList_CheckExact(list)) {
+        return 0;
+    }
+    return PyList_Append(list, value) < 0 ? -1 : 1;
+}
+
+/* keys.append(key) and values.append(value), for keys of any type. */
+static int
+take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
+{
+    if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2) {
+        return 0;
+    }
+    if (PyList_Append(keys, PyTuple_GET_ITEM(pair, 0)) < 0) {
+        return -1;
+    }
+    return PyList_Append(values, PyTuple_GET_ITEM(pair, 1)) < 0 ? -1 : 1;
+}
+
+/* Collect the pairs of an iterator. Returns their number, or a tuple with the first pair that is not plain. */
+static PyObject *
+take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
+{
+    if (!PyIter_Check(pairs)) {
+        PyErr_SetString(PyExc_TypeError, "pairs must be an iterator");
+        return NULL;
+    }
+    Py_ssize_t done = 0;
+    PyObject *pair;
+    while ((pair = PyIter_Next(pairs)) != NULL) {
+        int taken = take(into, also, pair);
+        if (taken == 0) {
+            PyObject *odd = PyTuple_Pack(1, pair);
+            Py_DECREF(pair);
+            return odd;
+        }
+        Py_DECREF(pair);
+        if (taken < 0 || yield_periodically(++done) < 0) {
+            return NULL;
+        }
+    }
+    return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(done);
+}
+
+/* Collect the pairs of a list. Returns None if all were taken, otherwise how many; 0 for anything but a list. */
+static PyObject *
+take_list(PyObject *into, PyObject *also, PyObject *pairs, Take take)
+{
+    if (!PyList_CheckExact(pairs)) {
+        return PyLong_FromLong(0);
+    }
+    Py_ssize_t done = 0;
+    while (done < PyList_GET_SIZE(pairs)) {
+        PyObject *pair = PyList_GET_ITEM(pairs, done);
+        Py_INCREF(pair);
+        int taken = take(into, also, pair);
+        Py_DECREF(pair);
+        if (taken == 0) {
+            return PyLong_FromSsize_t(done);
+        }
+        if (taken < 0 || yield_periodically(++done) < 0) {
+            return NULL;
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+typedef PyObject *(*TakeAll)(PyObject *into, PyObject *also, PyObject *pairs, Take take);
+
+static PyObject *
+add(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
+{
+    if (!has_arguments(nargs, 2, 3) || !is_dict(args[0])) {
+        return NULL;
+    }
+    PyObject *each = nargs == 3 && args[2] != Py_None ? args[2] : NULL;
+    return take_all(args[0], each, args[1], take_sum);
+}
+
+static PyObject *
+append(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
+{
+    if (!has_arguments(nargs, 2, 2) || !is_dict(args[0])) {
+        return NULL;
+    }
+    return take_all(args[0], NULL, args[1], take_group);
+}
+
+static PyObject *
+part(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
+{
+    if (!has_arguments(nargs, 3, 3) || !are_lists(args, 2)) {
+        return NULL;
+    }
+    return take_all(args[0], args[1], args[2], take_key_and_value);
+}
+
+#define TAKING(name, how, take_all) \
+    static PyObject * \
+    name(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs) \
+    { \
+        return how(args, nargs, take_all); \
+    }
+
+TAKING(add_pairs, add, take_list)
+TAKING(add_from, add, take_iterator)
+TAKING(append_pairs, append, take_list)
+TAKING(append_from, append, take_iterator)
+TAKING(part_pairs, part, take_list)
+TAKING(part_from, part, take_iterator)
+
+static PyObject *
+deal_out(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    if (!has_arguments(nargs, 5, 5) || !are_lists(args, 2) || !are_lists(args + 3, 2)) {
+        return NULL;
+    }
+    PyObject *keys = args[0], *values = args[1], *key_lists = args[3], *value_lists = args[4];
+    Py_ssize_t prime = PyLong_AsSsize_t(args[2]);
+    if (prime == -1 && PyErr_Occurred()) {
+        return NULL;
+    }
+    Py_ssize_t partitions = PyList_GET_SIZE(key_lists);
+    if (prime < 1 || partitions < 1 || PyList_GET_SIZE(value_lists) != partitions ||
+        PyList_GET_SIZE(keys) != PyList_GET_SIZE(values)) {
+        return raise_length_mismatch();
+    }
+    for (Py_ssize_t at = 0; at < partitions; at++) {
+        PyObject *targets[2] = {PyList_GET_ITEM(key_lists, at), PyList_GET_ITEM(value_lists, at)};
+        if (!are_lists(targets, 2)) {
+            return NULL;
+        }
+    }
+    for (Py_ssize_t at = 0; at < PyList_GET_SIZE(keys); at++) {
+        PyObject *key = PyList_GET_ITEM(keys, at);
+        if (!is_plain_key(key)) {
+            return PyLong_FromSsize_t(at);
+        }
+        PyObject *mixed = PyTuple_Pack(1, key);
+        if (mixed == NULL) {
+            return NULL;
+        }
+        Py_hash_t hashed = PyObject_Hash(mixed);
+        Py_DECREF(mixed);
+        if (hashed == -1) {
+            return NULL;
+        }
+        Py_ssize_t partition = (Py_ssize_t)(hashed % prime);
+        partition = (partition < 0 ? partition + prime : partition) % partitions;
+        if (PyList_Append(PyList_GET_ITEM(key_lists, partition), key) < 0 ||
+            PyList_Append(PyList_GET_ITEM(value_lists, partition), PyList_GET_ITEM(values, at)) < 0) {
+            return NULL;
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+static PyObject *
+extend_lists(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    if (!has_arguments(nargs, 4, 4) || !is_dict(args[0]) || !are_lists(args + 1, 1) ||
+        !are_lists(args + 3, 1)) {
+        return NULL;
+    }
+    PyObject *groups = args[0], *keys = args[1], *values = args[3];
+    PyObject *counts = args[2] == Py_None ? NULL : args[2];
+    if (counts != NULL && !are_lists(&counts, 1)) {
+        return NULL;
+    }
+    Py_ssize_t first = 0, at = 0;
+    for (; at < PyList_GET_SIZE(keys); at++) {
+        Py_ssize_t count = 1;
+        if (counts != NULL) {
+            count = at < PyList_GET_SIZE(counts)
+                        ? PyLong_AsSsize_t(PyList_GET_ITEM(counts, at)) : -1;
+            if (count == -1 && PyErr_Occurred()) {
+                return NULL;
+            }
+        }
+        PyObject *key = PyList_GET_ITEM(keys, at);
+        if (!is_plain_key(key)) {
+            return PyLong_FromSsize_t(at);
+        }
+        PyObject *list = PyDict_GetItemWithError(groups, key);
+        if (list == NULL && PyErr_Occurred()) {
+            return NULL;
+        }
+        if (list != NULL && !PyList_CheckExact(list)) {
+            return PyLong_FromSsize_t(at);
+        }
+        if (count < 0 || count > PyList_GET_SIZE(values) - first) {
+            return raise_length_mismatch();
+        }
+        PyObject **items = ((PyListObject *)values)->ob_item + first;
+        if (list == NULL) {
+            if (set_list(groups, key, items, count) < 0) {
+                return NULL;
+            }
+        }
+        for (Py_ssize_t of = 0; list != NULL && of < count; of++) {
+            if (PyList_Append(list, items[of]) < 0) {
+                return NULL;
+            }
+        }
+        first += count;
+    }
+    if (first != PyList_GET_SIZE(values) || (counts != NULL && PyList_GET_SIZE(counts) != at)) {
+        return raise_length_mismatch();
+    }
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef functions[] = {
+    FASTCALL(add_pairs),
+    FASTCALL(add_from),
+    FASTCALL(append_pairs),
+    FASTCALL(append_from),
+    FASTCALL(part_pairs),
+    FASTCALL(part_from),
+    FASTCALL(deal_out),
+    FASTCALL(extend_lists),
+    {NULL, NULL, 0, NULL},
+};
+
+int
+add_collect_functions(PyObject *module)
+{
+    return PyModule_AddFunctions(module, functions);
+}

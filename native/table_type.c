@@ -1,0 +1,603 @@
+/* See table_type.h. */
+
+#include "table_type.h"
+#include "lines.h"
+#include "pickles.h"
+
+/* Stage the key if it is a plain str, and return whether it is. */
+static int
+stage_str(Table *table, PyObject *key, int64_t value)
+{
+    if (!PyUnicode_CheckExact(key)) {
+        return 0;
+    }
+#if PY_VERSION_HEX < 0x030C0000
+    if (PyUnicode_READY(key) < 0) {
+        PyErr_Clear(); /* out of memory; the Python code will meet the same error */
+        return 0;
+    }
+#endif
+    if ((size_t)PyUnicode_GET_LENGTH(key) > KEY_BYTES_MAX / 4) {
+        return 0;
+    }
+    stage_text(table, key, value);
+    return 1;
+}
+
+/* The last value that was converted, since the next one is usually the same object. It must stay alive meanwhile. */
+typedef struct {
+    PyObject *object;
+    int64_t value;
+} LastValue;
+
+static int
+stage_pair(Table *table, PyObject *pair, LastValue *seen)
+{
+    if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2) {
+        return 0;
+    }
+    PyObject *value = PyTuple_GET_ITEM(pair, 1);
+    if (value != seen->object && !table->counts) {
+        int overflow;
+        if (!PyLong_CheckExact(value)) {
+            return 0;
+        }
+        seen->value = PyLong_AsLongLongAndOverflow(value, &overflow);
+        seen->object = overflow ? NULL : value;
+        if (overflow) {
+            return 0;
+        }
+    }
+    return stage_str(table, PyTuple_GET_ITEM(pair, 0), table->counts ? 1 : seen->value);
+}
+
+static PyObject *
+table_add(Table *table, PyObject *pairs)
+{
+    if (!PyList_CheckExact(pairs)) {
+        return PyLong_FromLong(0);
+    }
+    Py_ssize_t done = 0;
+    while (done < PyList_GET_SIZE(pairs)) {
+        LastValue seen = {NULL, 0};
+        Py_ssize_t most = PyList_GET_SIZE(pairs) - done;
+        int staged = 0, count = most < GROUP ? (int)most : GROUP;
+        while (staged < count && stage_pair(table, PyList_GET_ITEM(pairs, done + staged), &seen)) {
+            staged++;
+        }
+        int added = add_staged(table);
+        if (added < 0) {
+            return PyErr_NoMemory();
+        }
+        done += added;
+        if (added < count) {
+            return PyLong_FromSsize_t(done);
+        }
+        if (yield_periodically(done) < 0) {
+            return NULL;
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+static PyObject *
+table_add_from(Table *table, PyObject *pairs)
+{
+    if (!PyIter_Check(pairs)) {
+        PyErr_SetString(PyExc_TypeError, "pairs must be an iterator");
+        return NULL;
+    }
+    PyObject *pending[GROUP];
+    Py_ssize_t done = 0;
+    for (;;) {
+        LastValue seen = {NULL, 0};
+        int staged = 0, taken = 0;
+        while (staged == taken && taken < GROUP && (pending[taken] = PyIter_Next(pairs)) != NULL) {
+            staged += stage_pair(table, pending[taken++], &seen);
+        }
+        int failed = PyErr_Occurred() != NULL;
+        int added = add_staged(table);
+        if (added < 0) {
+            PyErr_NoMemory();
+            failed = 1;
+        }
+        PyObject *left = failed || added == taken ? NULL : PyTuple_New(taken - added);
+        for (int at = 0; at < taken; at++) {
+            if (left != NULL && at >= added) {
+                PyTuple_SET_ITEM(left, at - added, pending[at]);
+            }
+            else {
+                Py_DECREF(pending[at]);
+            }
+        }
+        if (failed || added < taken) {
+            return left;
+        }
+        done += added;
+        if (taken < GROUP) {
+            return PyLong_FromSsize_t(done);
+        }
+        if (yield_periodically(done) < 0) {
+            return NULL;
+        }
+    }
+}
+
+/* Pairs that are staged, and must not be freed until they are added. */
+typedef struct {
+    PyObject *pairs[GROUP];
+    int count;
+} PendingPairs;
+
+/* Add the pending pairs. 1: all were added; 0: the first that is still pending was refused; -1: an exception. */
+static int
+add_pending(Table *table, PendingPairs *pending)
+{
+    int count = pending->count, added = add_staged(table);
+    pending->count = 0;
+    for (int at = 0; at < count; at++) {
+        if (added < 0 || at < added) {
+            Py_DECREF(pending->pairs[at]);
+        }
+        else {
+            pending->pairs[pending->count++] = pending->pairs[at];
+        }
+    }
+    if (added < 0) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    return pending->count == 0;
+}
+
+/* Add the pairs of a list from index ``done`` on; returns as add_pending. The last ones can remain pending. */
+static int
+stage_list(Table *table, PendingPairs *pending, PyObject *pairs, Py_ssize_t *done)
+{
+    LastValue seen = {NULL, 0};
+    while (*done < PyList_GET_SIZE(pairs)) {
+        PyObject *pair = PyList_GET_ITEM(pairs, *done);
+        if (!stage_pair(table, pair, &seen)) {
+            return 0;
+        }
+        pending->pairs[pending->count++] = Py_NewRef(pair);
+        ++*done;
+        int all = pending->count < GROUP ? 1 : add_pending(table, pending);
+        if (all <= 0) {
+            return all;
+        }
+        if (*done % GROUP == 0) {
+            seen.object = NULL; /* another thread can free it meanwhile */
+            if (yield_periodically(*done) < 0) {
+                return -1;
+            }
+        }
+    }
+    return 1;
+}
+
+/* As PyIter_Next, but without a call into the interpreter's library for each item. */
+static inline PyObject *
+next_of(PyObject *iterator)
+{
+    PyObject *item = Py_TYPE(iterator)->tp_iternext(iterator);
+    if (item == NULL && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_StopIteration)) {
+        PyErr_Clear();
+    }
+    return item;
+}
+
+static PyObject *
+table_add_mapped(Table *table, PyObject *args)
+{
+    PyObject *map, *keys, *values, *record[2], *pairs = NULL;
+    if (!PyArg_ParseTuple(args, "OOO", &map, &keys, &values) || !PyIter_Check(keys) || !PyIter_Check(values)) {
+        return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_TypeError, "keys and values must be iterators");
+    }
+    PendingPairs pending = {.count = 0};
+    Py_ssize_t calls = 0, done = 0;
+    int all = 1;
+    vectorcallfunc call = PyFunction_Check(map) ? PyVectorcall_Function(map) : PyObject_Vectorcall;
+    while (all > 0 && (record[0] = next_of(keys)) != NULL) {
+        if ((record[1] = next_of(values)) == NULL) {
+            Py_DECREF(record[0]);
+            break;
+        }
+        done = 0;
+        Py_XSETREF(pairs, call(map, record, 2, NULL));
+        Py_DECREF(record[0]);
+        Py_DECREF(record[1]);
+        all = pairs == NULL || yield_periodically(++calls) < 0 ? -1
+              : PyList_CheckExact(pairs)            ? stage_list(table, &pending, pairs, &done)
+                                                    : 0;
+    }
+    if (!PyErr_Occurred() && add_pending(table, &pending) > 0 && all > 0) {
+        Py_XDECREF(pairs);
+        Py_RETURN_NONE;
+    }
+    PyObject *left = PyErr_Occurred() ? NULL : PyList_New(pending.count);
+    for (int at = 0; at < pending.count; at++) {
+        if (left != NULL) {
+            PyList_SET_ITEM(left, at, pending.pairs[at]);
+        }
+        else {
+            Py_DECREF(pending.pairs[at]);
+        }
+    }
+    table->staged = 0;
+    if (left == NULL) {
+        Py_XDECREF(pairs);
+        return NULL;
+    }
+    return Py_BuildValue("(NNn)", left, pairs, done);
+}
+
+static int
+make_room_in_log(Table *table, Log *log)
+{
+    size_t room = log->room ? 2 * log->room : 1 << 10;
+    PyObject **values = PyMem_RawRealloc(log->values, room * sizeof *values);
+    if (values == NULL) {
+        return -1;
+    }
+    log->values = values;
+    uint32_t *numbers = PyMem_RawRealloc(log->numbers, room * sizeof *numbers);
+    if (numbers == NULL) {
+        return -1;
+    }
+    log->numbers = numbers;
+    track_bytes(&table->held_bytes, table->held_bytes + (room - log->room) * (sizeof *values + sizeof *numbers));
+    log->room = room;
+    return 0;
+}
+
+static PyObject *
+table_group(Table *table, PyObject *pairs)
+{
+    if (!PyList_CheckExact(pairs) || !table->counts) {
+        return PyLong_FromLong(0);
+    }
+    Log *log = &table->log;
+    LastValue seen = {NULL, 0};
+    Py_ssize_t done = 0;
+    while (done < PyList_GET_SIZE(pairs)) {
+        Py_ssize_t most = PyList_GET_SIZE(pairs) - done;
+        int staged = 0, count = most < GROUP ? (int)most : GROUP;
+        if (log->room - log->count < GROUP && make_room_in_log(table, log) < 0) {
+            return PyErr_NoMemory();
+        }
+        while (staged < count && stage_pair(table, PyList_GET_ITEM(pairs, done + staged), &seen)) {
+            staged++;
+        }
+        int added = add_staged(table);
+        if (added < 0) {
+            return PyErr_NoMemory();
+        }
+        for (int at = 0; at < added; at++) {
+            PyObject *value = PyTuple_GET_ITEM(PyList_GET_ITEM(pairs, done + at), 1);
+            log->numbers[log->count] = table->group[at].number;
+            log->values[log->count++] = Py_NewRef(value);
+        }
+        done += added;
+        if (added < count) {
+            return PyLong_FromSsize_t(done);
+        }
+        if (yield_periodically(done) < 0) {
+            return NULL;
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+static PyObject *
+table_deal(Table *table, PyObject *args)
+{
+    Py_ssize_t partitions, prime;
+    if (!PyArg_ParseTuple(args, "nn", &partitions, &prime)) {
+        return NULL;
+    }
+    if (partitions < 1 || partitions > UINT32_MAX || prime < 1) {
+        PyErr_SetString(PyExc_ValueError, "partitions and prime must be at least 1");
+        return NULL;
+    }
+    forget_order(table);
+    size_t *ends = PyMem_RawCalloc((size_t)partitions + 1, sizeof(size_t));
+    uint32_t *key_partitions = PyMem_RawMalloc((table->used + 1) * sizeof(uint32_t));
+    Slot **by_number = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
+    Slot **order = PyMem_RawMalloc((table->used + 1) * sizeof(Slot *));
+    PyObject *counts = PyList_New(partitions);
+    if (ends == NULL || key_partitions == NULL || by_number == NULL || order == NULL || counts == NULL) {
+        PyErr_NoMemory();
+        Py_CLEAR(counts);
+        PyMem_RawFree(order);
+    }
+    else {
+        for (size_t at = 0; at <= table->mask; at++) {
+            Slot *slot = &table->slots[at];
+            if (slot->kind) {
+                uint64_t partition = partitions == 1 ? 0 : slot_partition_hash(slot, (uint64_t)prime) % (uint64_t)partitions;
+                by_number[slot->number] = slot;
+                key_partitions[slot->number] = (uint32_t)partition;
+                ends[partition + 1]++;
+            }
+        }
+        for (Py_ssize_t at = 0; at < partitions; at++) {
+            PyObject *count = PyLong_FromSize_t(ends[at + 1]);
+            if (count == NULL) {
+                Py_CLEAR(counts);
+                break;
+            }
+            PyList_SET_ITEM(counts, at, count);
+            ends[at + 1] += ends[at];
+        }
+        for (size_t number = 0; counts != NULL && number < table->used; number++) {
+            order[ends[key_partitions[number]]++] = by_number[number];
+        }
+        table->order = order;
+    }
+    PyMem_RawFree(ends);
+    PyMem_RawFree(key_partitions);
+    PyMem_RawFree(by_number);
+    if (counts == NULL) {
+        forget_order(table);
+    }
+    return counts;
+}
+
+static PyObject *
+table_pickled(Table *table, PyObject *args)
+{
+    Py_ssize_t first, most, most_bytes;
+    int counts;
+    if (!PyArg_ParseTuple(args, "nnnp", &first, &most, &most_bytes, &counts)) {
+        return NULL;
+    }
+    if (table->order == NULL || first < 0 || most < 0 || (size_t)first > table->used ||
+        (size_t)most > table->used - (size_t)first) {
+        PyErr_SetString(PyExc_ValueError, "deal() was not called, or there are not so many keys");
+        return NULL;
+    }
+    Slot **slots = table->order + first;
+    Py_ssize_t count = 0, bytes = 0;
+    while (count < most && (count == 0 || bytes < most_bytes)) {
+        if (count + PREFETCH_DISTANCE < most) {
+            __builtin_prefetch(slots[count + PREFETCH_DISTANCE]);
+        }
+        bytes += (Py_ssize_t)bytes_of(slots[count++]->kind) + 4;
+    }
+    PyObject *data = pickle_of(slots, count, counts);
+    return data == NULL ? NULL : Py_BuildValue("Nn", data, count);
+}
+
+static PyObject *
+table_listed(Table *table, PyObject *Py_UNUSED(none))
+{
+    Log *log = &table->log;
+    if (table->order == NULL) {
+        PyErr_SetString(PyExc_ValueError, "deal() must be called first");
+        return NULL;
+    }
+    size_t *places = PyMem_RawCalloc(table->used + 1, sizeof(size_t)); /* of the values of each key */
+    PyObject *keys = PyList_New((Py_ssize_t)table->used), *counts = PyList_New((Py_ssize_t)table->used);
+    PyObject *values = PyList_New((Py_ssize_t)log->count), *all = NULL;
+    size_t place = 0, at = 0;
+    int failed = places == NULL || keys == NULL || counts == NULL || values == NULL;
+    for (; !failed && at < log->count; at++) {
+        places[log->numbers[at]]++;
+    }
+    for (at = 0; !failed && at < table->used; at++) {
+        if (at + PREFETCH_DISTANCE < table->used) {
+            __builtin_prefetch(table->order[at + PREFETCH_DISTANCE]);
+        }
+        const Slot *slot = table->order[at];
+        size_t its_values = places[slot->number];
+        PyObject *key = str_of(slot), *count = PyLong_FromSize_t(its_values);
+        places[slot->number] = place;
+        place += its_values;
+        failed = key == NULL || count == NULL;
+        PyList_SET_ITEM(keys, (Py_ssize_t)at, key);
+        PyList_SET_ITEM(counts, (Py_ssize_t)at, count);
+    }
+    for (at = 0; !failed && at < log->count; at++) {
+        PyList_SET_ITEM(values, (Py_ssize_t)places[log->numbers[at]]++, Py_NewRef(log->values[at]));
+    }
+    if (!failed) {
+        all = PyTuple_Pack(3, keys, counts, values);
+    }
+    else if (!PyErr_Occurred()) {
+        PyErr_NoMemory();
+    }
+    PyMem_RawFree(places);
+    Py_XDECREF(keys);
+    Py_XDECREF(counts);
+    Py_XDECREF(values);
+    return all;
+}
+
+static PyObject *
+table_merge(Table *table, PyObject *arg)
+{
+    Py_buffer data;
+    if (PyObject_GetBuffer(arg, &data, PyBUF_SIMPLE) < 0) {
+        return NULL;
+    }
+    Lists lists;
+    const char *end = (const char *)data.buf + data.len;
+    Py_ssize_t done = 0;
+    int added = 0, count = 0;
+    if (!has_lists(data.buf, end, 1, &lists) || lists.end != end) {
+        lists.count = -1;
+    }
+    while (done < lists.count && added == count) {
+        PyObject *decoded = NULL; /* text that is not ASCII ends the group, and is freed after it */
+        count = 0;
+        while (count < GROUP && done + count < lists.count && decoded == NULL) {
+            size_t bytes;
+            const char *key = next_key(&lists, &bytes);
+            int64_t value = next_value(&lists);
+            if (is_ascii(key, (Py_ssize_t)bytes) && bytes <= KEY_BYTES_MAX) {
+                stage(table, key, bytes, data.buf, 1, value);
+            }
+            else {
+                decoded = PyUnicode_DecodeUTF8(key, (Py_ssize_t)bytes, "surrogatepass");
+                if (decoded == NULL || !stage_str(table, decoded, value)) {
+                    count++;
+                    break;
+                }
+            }
+            count++;
+        }
+        added = add_staged(table);
+        Py_XDECREF(decoded);
+        if (added < 0 || PyErr_Occurred()) {
+            break;
+        }
+        done += added;
+    }
+    PyBuffer_Release(&data);
+    if (added < 0) {
+        return PyErr_NoMemory();
+    }
+    if (PyErr_Occurred()) {
+        return NULL;
+    }
+    if (done == lists.count) {
+        Py_RETURN_NONE;
+    }
+    return PyLong_FromSsize_t(done);
+}
+
+static PyObject *
+table_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
+{
+    const char *seeds;
+    Py_ssize_t length;
+    int counts = 0;
+    if (!PyArg_ParseTuple(args, "y#|p", &seeds, &length, &counts)) {
+        return NULL;
+    }
+    Table *table = (Table *)type->tp_alloc(type, 0);
+    if (table == NULL) {
+        return NULL;
+    }
+    if (length != sizeof table->seeds) {
+        PyErr_SetString(PyExc_ValueError, "the seeds must be 16 random bytes");
+        Py_CLEAR(table);
+    }
+    else {
+        memcpy(table->seeds, seeds, sizeof table->seeds);
+        table->counts = counts;
+        if (reset_table(table) < 0) {
+            Py_CLEAR(table);
+        }
+    }
+    return (PyObject *)table;
+}
+
+static void
+table_dealloc(Table *table)
+{
+    PyTypeObject *type = Py_TYPE(table);
+    free_table_contents(table);
+    PyMem_RawFree(table->memory);
+    track_bytes(&table->held_bytes, 0);
+    type->tp_free(table);
+    Py_DECREF(type);
+}
+
+static PyObject *
+table_clear(Table *table, PyObject *Py_UNUSED(none))
+{
+    if (reset_table(table) < 0) {
+        return NULL;
+    }
+    Py_RETURN_NONE;
+}
+
+static Py_ssize_t
+table_length(Table *table)
+{
+    return (Py_ssize_t)table->used;
+}
+
+static PyObject *
+table_logged(Table *table, PyObject *Py_UNUSED(none))
+{
+    return PyLong_FromSize_t(table->log.count);
+}
+
+static PyObject *
+table_held_bytes(PyObject *Py_UNUSED(type), PyObject *Py_UNUSED(none))
+{
+    return PyLong_FromSize_t(total_tracked_bytes());
+}
+
+#define METHOD(name, how) {#name, (PyCFunction)(void (*)(void))table_##name, how, NULL}
+
+static PyMethodDef methods[] = {
+    METHOD(add, METH_O),
+    METHOD(add_from, METH_O),
+    METHOD(add_mapped, METH_VARARGS),
+    METHOD(group, METH_O),
+    METHOD(logged, METH_NOARGS),
+    METHOD(listed, METH_NOARGS),
+    METHOD(merge, METH_O),
+    METHOD(deal, METH_VARARGS),
+    METHOD(pickled, METH_VARARGS),
+    METHOD(clear, METH_NOARGS),
+    METHOD(held_bytes, METH_NOARGS | METH_STATIC),
+    {NULL, NULL, 0, NULL},
+};
+
+static PyType_Slot type_slots[] = {
+    {Py_tp_new, table_new},
+    {Py_tp_dealloc, table_dealloc},
+    {Py_tp_methods, methods},
+    {Py_sq_length, table_length},
+    {0, NULL},
+};
+
+static PyType_Spec spec = {
+    .name = "map_reduce._kernel.Table",
+    .basicsize = sizeof(Table),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_IMMUTABLETYPE,
+    .slots = type_slots,
+};
+
+/* Whether our partitions equal those from Python's own hash. Another build of Python can hash differently. */
+static int
+hashes_as_python_does(void)
+{
+    static const char *const probes[] = {"", "a", "seventh", "a key of more than sixteen bytes"};
+    for (size_t at = 0; at < sizeof probes / sizeof *probes; at++) {
+        size_t bytes = strlen(probes[at]);
+        Slot slot = {0, (uint64_t)(uintptr_t)probes[at], 0, kind_of(bytes, 1), 0};
+        if (bytes <= 16) {
+            load_short_key(probes[at], bytes, probes[at], &slot.a, &slot.b);
+        }
+        PyObject *key = Py_BuildValue("(s)", probes[at]);
+        Py_hash_t hash = key == NULL ? -1 : PyObject_Hash(key);
+        Py_XDECREF(key);
+        if (hash == -1) {
+            return -1;
+        }
+        Py_hash_t rest = hash % INT32_MAX;
+        if (slot_partition_hash(&slot, INT32_MAX) != (uint64_t)(rest < 0 ? rest + INT32_MAX : rest)) {
+            return 0;
+        }
+    }
+    return 1;
+}
+
+int
+add_table_type(PyObject *module)
+{
+    int same = hashes_as_python_does();
+    if (same <= 0) {
+        if (same == 0) {
+            PyErr_SetString(PyExc_ImportError, "this Python hashes text in another way");
+        }
+        return -1;
+    }
+    return add_type(module, &spec);
+}
