@@ -511,7 +511,7 @@ class InTouch(RingState):
             reply = yield from self._ask(witness, HeardOf(tuple(questions[witness])))
             if isinstance(reply, Accounts):
                 for account in reply.accounts:
-                    self.detector.sighting(witness, account)
+                    self.detector.told(witness, account)
                 if len(reply.accounts) < len(questions[witness]):
                     self.detector.abstains(witness)
 

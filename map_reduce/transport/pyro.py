@@ -161,7 +161,7 @@ class PyroTransport:
                 self._loops.append(loop)
 
     def close(self) -> None:
-        """Stop answering, and close all connections. A thread that does not end in time is logged."""
+        """Stop answering, and close all connections. Threads that do not end in time are logged."""
         with self._lock:
             if self._closed:
                 return

@@ -30,7 +30,7 @@ from map_reduce.transport.roles import Caller, refusal
 
 log = logging.getLogger("map_reduce.transport")
 
-Decoded = TypeVar("Readable")
+Decoded = TypeVar("Decoded")
 
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
 """The longest encoded request or reply that is sent or read."""

@@ -13,7 +13,7 @@ from map_reduce.errors import Unreachable
 from map_reduce.jobs.master.context import Changes
 from map_reduce.jobs.master.long_poll import Holds, RequestHold
 from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
-from map_reduce.transport import pyro as pyro_holding
+from map_reduce.transport import pyro_server
 
 LONG_S = 3600.0  # nobody waits for so long
 BRIEF_S = 0.05
@@ -120,7 +120,7 @@ def test_closing_either_end_ends_it(
     sign_s: float,
 ) -> None:
     """At once, or at the latest when the node next looks whether its caller is there."""
-    monkeypatch.setattr(pyro_holding, "SIGN_OF_LIFE_S", sign_s)
+    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", sign_s)
     node = Waiting()
     answering, address = world.node(node.answer, to_hold=node.to_hold)
     caller = world.transport()

@@ -43,8 +43,8 @@ def test_it_is_compiled_where_there_is_a_compiler():
     assert native.compiled or os.environ.get("MAP_REDUCE_COMPILED") == "0"
 
 
-def test_it_can_be_done_without():
-    program = "from map_reduce.util import native as kernel; print(kernel.compiled, kernel.lines_of(b'a\\r\\nb'))"
+def test_the_package_works_without_the_compiled_module():
+    program = "from map_reduce.util.native import *; print(compiled, lines_of(b'a\\r\\nb'))"
     told = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "MAP_REDUCE_COMPILED": "0"},
@@ -57,10 +57,10 @@ def test_it_can_be_done_without():
 
 
 @only_compiled
-def test_one_of_another_version_is_left_aside():
-    program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce.util import native as kernel; "
+def test_a_compiled_module_of_another_version_is_not_used():
+    program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce.util import native; "
     told = subprocess.run(
-        [sys.executable, "-c", program + "print(kernel.compiled, kernel.lines_of(b'a'))"],
+        [sys.executable, "-c", program + "print(native.compiled, native.lines_of(b'a'))"],
         capture_output=True,
         text=True,
         check=True,

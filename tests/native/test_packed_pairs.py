@@ -318,7 +318,7 @@ def test_places_that_are_not_there_are_refused():
             made.groups(first, most, 9)
     with pytest.raises(ValueError, match="not so many"):
         made.groups(0, 1, 9)
-    with pytest.raises(ValueError, match="at least one"):
+    with pytest.raises(ValueError, match="at least 1"):
         made.deal(0, 7)
     with pytest.raises(IndexError):
         made[1]

@@ -401,7 +401,7 @@ def test_unsuitable_arguments_are_left_alone_or_refused():
     for partitions, prime in ((0, 7), (1, 0), (2**32, 7)):
         with pytest.raises(ValueError, match="at least"):
             table.deal(partitions, prime)
-    with pytest.raises(ValueError, match="16 bytes"):
+    with pytest.raises(ValueError, match="16 random bytes"):
         loops.Table(b"short", False)
     assert new_table().group([("a", 1)]) == 0, "it has sums"
     assert new_table(counts=True).group(iter([("a", 1)])) == 0

@@ -12,7 +12,7 @@ from small_ring import SmallRing, settled
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message, No, Route
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
-from map_reduce.ring.lookup import ASKS_MAX, NAMED_MAX, lookup
+from map_reduce.ring.lookup import ASKS_MAX, LISTED_FAILURES_MAX, lookup
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from simulation.world import in_ring_order
@@ -158,9 +158,9 @@ def test_a_reply_that_is_no_route_counts_as_a_failure() -> None:
 
 def test_a_lookup_that_fails_names_some_members_and_the_number_of_others() -> None:
     gone = [Address("gone", port) for port in range(1, 21)]
-    with pytest.raises(Unreachable, match=rf"; and {20 - NAMED_MAX} more") as caught:
+    with pytest.raises(Unreachable, match=rf"; and {20 - LISTED_FAILURES_MAX} more") as caught:
         perform(lookup(identifier_of("some key"), gone), SmallRing().ask)
-    assert str(caught.value).count("gone:") == NAMED_MAX
+    assert str(caught.value).count("gone:") == LISTED_FAILURES_MAX
     with pytest.raises(Unreachable) as caught:
         perform(lookup(identifier_of("some key"), gone[:1]), SmallRing().ask)
     assert "more" not in str(caught.value)

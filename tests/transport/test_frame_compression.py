@@ -19,7 +19,6 @@ from pyro_by_hand import INVOKE, RESULT, Hand
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import BlockRef, GetPiece, Message, Piece, PieceStored, PutPiece, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import channel as pyro_packing
 from map_reduce.transport import compression
 from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
 from map_reduce.transport.compression import (
@@ -53,9 +52,9 @@ def soon() -> float:
 
 
 def slow_pace() -> LinkSpeed:
-    pace = LinkSpeed("somewhere", Sharing())
-    pace.took(MIB, MIB * SLOW_S_PER_BYTE, 0.0)
-    return pace
+    speed = LinkSpeed("somewhere", Sharing())
+    speed.took(MIB, MIB * SLOW_S_PER_BYTE, 0.0)
+    return speed
 
 
 def test_nothing_is_tried_where_nothing_is_known() -> None:
@@ -64,19 +63,19 @@ def test_nothing_is_tried_where_nothing_is_known() -> None:
 
 @given(st.integers(1, 4 * MIB), st.floats(0, FASTEST_S_PER_BYTE * 0.99))
 def test_nothing_is_tried_in_a_fast_network(size_bytes: int, s_per_byte: float) -> None:
-    pace = LinkSpeed("somewhere", Sharing())
-    pace.took(MIB, MIB * s_per_byte, 0.0)
-    assert not pace.try_packing(size_bytes)
+    speed = LinkSpeed("somewhere", Sharing())
+    speed.took(MIB, MIB * s_per_byte, 0.0)
+    assert not speed.try_packing(size_bytes)
 
 
 def test_a_step_of_the_kernels_clock_is_not_a_slow_network() -> None:
-    pace = LinkSpeed("somewhere", Sharing())
+    speed = LinkSpeed("somewhere", Sharing())
     for network_s in [0.01, 0.0, 0.01, 0.01, 0.0]:
-        pace.took(MIB, network_s, 0.0)
-        assert not pace.try_packing(4 * MIB)
-    pace = LinkSpeed("somewhere", Sharing())
-    pace.took(MIB // 4, 0.01, 0.0)
-    assert not pace.try_packing(4 * MIB)
+        speed.took(MIB, network_s, 0.0)
+        assert not speed.try_packing(4 * MIB)
+    speed = LinkSpeed("somewhere", Sharing())
+    speed.took(MIB // 4, 0.01, 0.0)
+    assert not speed.try_packing(4 * MIB)
 
 
 def test_frames_that_are_sent_in_a_moment_are_not_deflated() -> None:
@@ -86,11 +85,11 @@ def test_frames_that_are_sent_in_a_moment_are_not_deflated() -> None:
 
 @given(st.floats(0.01, 0.9), st.floats(0.0, 0.5))
 def test_it_goes_on_while_it_pays(ratio: float, cost_share: float) -> None:
-    pace = slow_pace()
+    speed = slow_pace()
     saved_s = MIB * (1 - ratio) * SLOW_S_PER_BYTE
     for _ in range(UNMEASURED_BYTES_MAX // MIB):
-        assert pace.try_packing(MIB)
-        assert pace.packed(MIB, int(MIB * ratio), saved_s * cost_share)
+        assert speed.try_packing(MIB)
+        assert speed.packed(MIB, int(MIB * ratio), saved_s * cost_share)
 
 
 @pytest.mark.parametrize("size_bytes", [MIB // 4, MIB])
@@ -98,16 +97,18 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
     """Such frames are too short to tell anything of the network."""
-    s_per_byte, told = SLOW_S_PER_BYTE, compression.Reading(0, 0.0)
-    monkeypatch.setattr(compression, "read_gauge", lambda sock: told)
+    s_per_byte, counters = SLOW_S_PER_BYTE, compression.Reading(0, 0.0)
+    monkeypatch.setattr(compression, "read_gauge", lambda sock: counters)
     packer = Packer(LinkSpeed("somewhere", Sharing()))
 
     def deflated() -> bool:
-        nonlocal told
+        nonlocal counters
         packed = packer.pack(cast(socket.socket, None), b"", bytes(size_bytes))
         length = size_bytes if packed is None else len(packed)
         assert packed is None or length < PACED_BYTES_MIN
-        told = compression.Reading(told.acked_bytes + length, told.network_s + length * s_per_byte)
+        counters = compression.Reading(
+            counters.acked_bytes + length, counters.network_s + length * s_per_byte
+        )
         return packed is not None
 
     while not deflated():
@@ -119,9 +120,9 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     assert sum(deflated() for _ in range(3 * per_round)) <= per_round
 
 
-def skipped(pace: LinkSpeed) -> int:
+def skipped(speed: LinkSpeed) -> int:
     count = 0
-    while not pace.try_packing(MIB):
+    while not speed.try_packing(MIB):
         count += 1
     return count
 
@@ -134,15 +135,15 @@ def skipped(pace: LinkSpeed) -> int:
 def test_deflating_that_does_not_pay_is_tried_ever_more_rarely(
     packed_bytes: int, cost_s: float
 ) -> None:
-    pace = slow_pace()
+    speed = slow_pace()
     pauses = []
     for _ in range(8):
-        pauses.append(skipped(pace))
-        assert not pace.packed(MIB, packed_bytes, cost_s)
+        pauses.append(skipped(speed))
+        assert not speed.packed(MIB, packed_bytes, cost_s)
     assert pauses == [0, 2, 4, 8, 16, 32, 64, SKIPPED_MAX]
-    skipped(pace)
-    assert pace.packed(MIB, 1000, 0.001)  # the data changes, or the load
-    assert skipped(pace) == 0
+    skipped(speed)
+    assert speed.packed(MIB, 1000, 0.001)  # the data changes, or the load
+    assert skipped(speed) == 0
 
 
 def test_a_frame_already_deflated_is_sent_if_sending_it_saves_time() -> None:
@@ -152,20 +153,20 @@ def test_a_frame_already_deflated_is_sent_if_sending_it_saves_time() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 4 * MIB), st.floats(0, 10)), min_size=1))
 def test_the_link_speed_lies_between_the_measurements(measured: list[tuple[int, float]]) -> None:
-    pace = LinkSpeed("somewhere", Sharing())
+    speed = LinkSpeed("somewhere", Sharing())
     for number, (size_bytes, network_s) in enumerate(measured):
-        pace.took(size_bytes, network_s, number * 100.0)
-    pace.took(MIB, 1.0, 1e6)
+        speed.took(size_bytes, network_s, number * 100.0)
+    speed.took(MIB, 1.0, 1e6)
     measured.append((MIB, 1.0))
     each = [network_s / size_bytes for size_bytes, network_s in measured]
-    assert min(each) * 0.999 <= pace.network_s(1) <= max(each) * 1.001
+    assert min(each) * 0.999 <= speed.network_s(1) <= max(each) * 1.001
 
 
 def test_a_network_that_recovers_is_noticed() -> None:
-    pace = slow_pace()
+    speed = slow_pace()
     for _ in range(20):
-        pace.took(MIB, 0.0, 0.0)
-    assert not pace.try_packing(MIB)
+        speed.took(MIB, 0.0, 0.0)
+    assert not speed.try_packing(MIB)
 
 
 @pytest.mark.parametrize("connections", [1, 2, 7])
@@ -192,11 +193,11 @@ def test_never_less_than_one_is_counted(frames: list[tuple[float, float]]) -> No
 def test_the_speed_of_a_shared_link_is_that_of_all_its_connections() -> None:
     """A connection of four that share 20 MB/s has 5: what it saves is not the time it waits."""
     sharing = Sharing()
-    pace = LinkSpeed("somewhere", sharing)
+    speed = LinkSpeed("somewhere", sharing)
     for turn in range(100):
         for _ in range(4):
-            pace.took(MIB, MIB / 5e6, turn * MIB / 5e6)
-    assert pace.network_s(20_000_000) == pytest.approx(1, rel=0.01)
+            speed.took(MIB, MIB / 5e6, turn * MIB / 5e6)
+    assert speed.network_s(20_000_000) == pytest.approx(1, rel=0.01)
 
 
 def test_a_host_is_one_whatever_its_connections() -> None:
@@ -229,10 +230,10 @@ def test_a_slow_network_is_logged(sockets: tuple[socket.socket, socket.socket]) 
         reading = threads.submit(read_all, receiver, MIB)
         sender.sendall(bytes(MIB))
         reading.result(PATIENCE_S)
-    told = read_gauge(sender)
-    assert told is not None
-    assert told.acked_bytes >= MIB - 65536  # of the last the acknowledgement may be on its way
-    assert told.network_s > 0.5 * MIB / SLOW_BYTES_PER_S
+    counters = read_gauge(sender)
+    assert counters is not None
+    assert counters.acked_bytes >= MIB - 65536  # of the last the acknowledgement may be on its way
+    assert counters.network_s > 0.5 * MIB / SLOW_BYTES_PER_S
 
 
 @on_linux
@@ -245,8 +246,8 @@ def test_a_receiver_that_does_not_read_is_no_slow_network(
         sending = threads.submit(sender.sendall, bytes(size))
         until_s, waited_s = soon(), 0.0
         while waited_s < 0.5 and time.monotonic() < until_s:
-            told = sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 192)
-            waited_s = int.from_bytes(told[176:184], "little") / 1e6  # for the receiver
+            counters = sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 192)
+            waited_s = int.from_bytes(counters[176:184], "little") / 1e6  # for the receiver
         read_all(receiver, size)
         sending.result(PATIENCE_S)
     told_at_end = read_gauge(sender)
@@ -365,7 +366,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def far_away(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is on loopback counts as another machine."""
-    monkeypatch.setattr(pyro_packing, "Address", _Elsewhere)
+    monkeypatch.setattr(compression, "Address", _Elsewhere)
 
 
 class _Elsewhere(NamedTuple):

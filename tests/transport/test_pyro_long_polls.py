@@ -32,9 +32,7 @@ from map_reduce.jobs.master.context import Changes
 from map_reduce.jobs.master.long_poll import Holds
 from map_reduce.messages import Done, GetJob, Message, Ping, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import pyro as pyro_holding
-from map_reduce.transport import pyro as pyro_pool
-from map_reduce.transport import wire
+from map_reduce.transport import connection_pool, pyro_server, wire
 from map_reduce.transport.channel import Frame
 from map_reduce.transport.connection_pool import Connection
 from map_reduce.transport.pyro import PyroTransport
@@ -71,7 +69,7 @@ def kind_of(frame: bytes) -> int:
 def test_the_node_shows_that_it_is_there_and_then_answers(
     holding: HoldingNode, hands: Hands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pyro_holding, "SIGN_OF_LIFE_S", 0.01)
+    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", 0.01)
     hand = hands(holding.address)
     hand.greet()
     hand.send(ASKED)
@@ -94,7 +92,7 @@ def test_a_caller_that_goes_is_held_no_longer(
     monkeypatch: pytest.MonkeyPatch,
     leave: Callable[[Hand], None],
 ) -> None:
-    monkeypatch.setattr(pyro_holding, "SIGN_OF_LIFE_S", 0.05)
+    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", 0.05)
     hand = hands(holding.address)
     hand.greet()
     hand.send(ASKED)
@@ -108,7 +106,7 @@ def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_t
     hands: Hands, transport: Transports, until: Until, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More than there may be connections otherwise, all from one address."""
-    monkeypatch.setattr(pyro_holding, "SIGN_OF_LIFE_S", LONG_S)  # only replies are to come
+    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", LONG_S)  # only replies are to come
     changes = Changes()
     holds = Holds(changes, lambda message: False, lambda name: False, holds_max=100)
     node = transport(
@@ -158,7 +156,7 @@ def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> No
 def test_a_node_that_falls_silent_is_not_waited_for(
     impostor: Impostor, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pyro_pool, "SIGN_OF_LIFE_S", 0.05)
+    monkeypatch.setattr(connection_pool, "SIGN_OF_LIFE_S", 0.05)
     over = threading.Event()
 
     def silent(sock: socket.socket) -> None:
@@ -208,7 +206,7 @@ def test_each_sign_of_life_gives_as_much_time_again_until_the_hold_is_over(
                 return Frame(message.MSG_PING, 1, bytearray())
             raise TimeoutError("the time is up")
 
-    monkeypatch.setattr(pyro_pool, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(connection_pool, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     with socket.socket() as sock:
         connection = Scripted(Address("127.0.0.1", 1), sock)
         with pytest.raises(TimeoutError):

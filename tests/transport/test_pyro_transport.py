@@ -366,7 +366,7 @@ def test_it_is_pyro4_a_plain_proxy_can_call_a_node(transport: Transports, tmp_pa
 import Pyro4, Pyro4.util
 from map_reduce.messages import Ping, Request
 from map_reduce.transport import wire
-from map_reduce.transport.channel import (
+from map_reduce.transport.frame_body import (
     GREETING_HEAD, SERIALIZER_ID, call_head, read_greeting, read_result
 )
 class Opaque(Pyro4.util.SerializerBase):
