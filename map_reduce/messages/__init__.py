@@ -13,6 +13,7 @@ is taken from the package itself.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -36,8 +37,7 @@ else:
     def __getattr__(name: str) -> Any:
         if name in MODULES or name.startswith("__"):
             raise AttributeError(name)  # so the import system looks for a module of this name
-        from map_reduce.messages import requests
-
+        requests = import_module("map_reduce.messages.requests")
         for known, value in vars(requests).items():
             if not known.startswith("__"):
                 globals()[known] = value

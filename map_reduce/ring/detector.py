@@ -8,7 +8,7 @@ there are two verdicts:
 - **dead**: only dead members leave successor lists. All of this must be true:
 
   1. ``failures_min`` requests in a row failed;
-  2. no sign of life arrived, *by any path*, for as long as :meth:`Detector.patience_s` says;
+  2. no sign of life arrived, *by any path*, for as long as :meth:`FailureDetector.patience_s` says;
   3. two other members cannot reach it either (one in a ring of three, none in a ring of two);
   4. this process itself was not stopped recently.
 
@@ -32,10 +32,10 @@ these times are multiplied by 1 + *ill health*. Ill health rises when this proce
 when the members that it asks do not answer, and when it hears that it is called dead itself. It
 falls with each round without these.
 
-**The observer's own pause.** To a process that was stopped for ten seconds, all members seem
-silent for ten seconds. So the detector notes every sign that its own process runs
-(:meth:`Detector.tick`, and each result of a request). A gap longer than ``pause_s_max`` clears
-all suspicions and blocks verdicts until ``CLEAN_ROUNDS`` ticks have come without such a gap.
+**The observer's own pause.** To a process that was stopped for ten seconds, all members seem silent
+for ten seconds. So the detector notes every sign that its own process runs
+(:meth:`FailureDetector.tick`, and each result of a request). A gap longer than ``pause_s_max``
+clears all suspicions and blocks verdicts until ``CLEAN_ROUNDS`` ticks have come without such a gap.
 
 For exact verdicts, the simulator replaces the detector with an oracle.
 """

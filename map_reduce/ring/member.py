@@ -44,8 +44,8 @@ One exception keeps small rings usable. If all but at most one member of the las
 lives after all, :meth:`RingMember.reunite` merges the two rings. So either of two nodes continues
 without the other.
 
-**Failure detection.** One round of :meth:`InTouch.probe`, besides stabilize's requests to the
-successor::
+**Failure detection.** One round of :meth:`PeerMaintenance.probe`, besides stabilize's requests to
+the successor::
 
     ping      the predecessor; suspects of other members; while the successor is suspected, the
               next ones of the list, so that all deaths of a mass failure are found together

@@ -57,7 +57,7 @@ class Placement:
     def choose(self, names: Sequence[str], size: float) -> str:
         """The one of d ``names`` whose owner has the least load. ``size`` is added to that load.
 
-        placement = Placement(members)
+        placement = BlockPlacement(members)
         for key in range(1_000_000):
             placement.choose([f"{key}~{choice}" for choice in range(d)], 1)
         placement.loads  # keys by owner

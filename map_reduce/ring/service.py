@@ -1,8 +1,8 @@
 """Run the ring's protocol on a real node, with a lock and a transport.
 
-:class:`Ring` owns the RingMember: each step of a procedure and each answer runs under its lock, and
-the lock is never held while a peer is asked. Maintenance is one loop, so a member has at most one
-operation in flight, as the protocol demands. Lookups only read and can run in any thread.
+:class:`RingService` owns the RingMember: each step of a procedure and each answer runs under its
+lock, and the lock is never held while a peer is asked. Maintenance is one loop, so a member has at
+most one operation in flight, as the protocol demands. Lookups only read and can run in any thread.
 """
 
 from __future__ import annotations

@@ -5,12 +5,12 @@ is overloaded. A process that shares its processor with a hundred others, or its
 hundred threads, answers late, and reads answers late. Such a delay must not count as a failure.
 
 A node has loops that know when they wanted to continue, and each notes how late it was
-(:class:`Lateness`). The node gives other nodes a multiple of this as extra time, because an answer
-passes several threads. This also determines how long its masters' leases must be. A client has no
-such loops, and asks nodes that can be busier than itself. So it measures its requests
-(:class:`AnswerTimes`), as TCP does for its packets (RFC 6298): silences in a row double the next
-deadline, and answers bring it down again. A single silence among answers changes nothing, because
-one node may have frozen.
+(:class:`LoadAllowance`). The node gives other nodes a multiple of this as extra time, because an
+answer passes several threads. This also determines how long its masters' leases must be. A client
+has no such loops, and asks nodes that can be busier than itself. So it measures its requests
+(:class:`ResponseTimeAllowance`), as TCP does for its packets (RFC 6298): silences in a row double
+the next deadline, and answers bring it down again. A single silence among answers changes nothing,
+because one node may have frozen.
 """
 
 from __future__ import annotations

@@ -343,8 +343,8 @@ core.expose(Rpc)
 class NodeDaemon(core.Daemon):  # type: ignore[misc]
     """A Pyro4 daemon that reads only our frames.
 
-    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With ``paces``,
-    frames can be compressed.
+    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With
+    ``paces``, frames can be compressed.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Temporary folders, which are deleted even if their process is killed.
 
-A node's temporary folder is deleted with it (:class:`Scratch`). While the node lives, it holds a
-lock on a file in the folder. If a folder's lock is free, its process was killed before it could
-clean up; the next process that makes a folder deletes it.
+A node's temporary folder is deleted with it (:class:`ScratchFolder`). While the node lives, it
+holds a lock on a file in the folder. If a folder's lock is free, its process was killed before it
+could clean up; the next process that makes a folder deletes it.
 
 tempfile and shutil are imported only if they are needed, because that takes longer than what a
 small job does with files.

@@ -1,10 +1,10 @@
 """Defer signal handlers while the main thread changes shared data.
 
-An embedded node answers in the thread that asks. If that is the script's main thread, Python
-runs signal handlers in it, between any two instructions. Most of them raise: Ctrl-C raises
+An embedded node answers in the thread that asks. If that is the script's main thread, Python runs
+signal handlers in it, between any two instructions. Most of them raise: Ctrl-C raises
 KeyboardInterrupt. In the middle of a change to data that all jobs share, that would leave half a
-change. So a handler runs as soon as the answer is ready (:class:`Undisturbed`). The delay is tiny,
-because an answer never waits.
+change. So a handler runs as soon as the answer is ready (:class:`DeferredSignals`). The delay is
+tiny, because an answer never waits.
 """
 
 from __future__ import annotations

@@ -169,34 +169,34 @@ def test_concurrent_writers_of_many_blocks(store):
 
 
 def test_blocks_are_listed_and_watchers_hear_of_changes(store, tmp_path):
-    heard = []
-    store.watch(heard.append)
+    reported = []
+    store.watch(reported.append)
     small, large = block("a/1", b"z"), block("a/2", bytes(SMALL_BYTES_MAX + 1))
     assert store.refs() == ()
     assert store.ref_of("a/1") is None
     store.put_piece(small, 0, b"z")
-    assert heard == ["a/1"]
+    assert reported == ["a/1"]
     store.put_piece(large, 0, b"half")
-    assert heard == ["a/1"]
+    assert reported == ["a/1"]
     store.put_piece(large, 0, bytes(large.size_bytes))
-    assert heard == ["a/1", "a/2"]
+    assert reported == ["a/1", "a/2"]
     path = tmp_path / "out"
     path.write_bytes(b"hello")
     store.adopt_file(BlockRef("a/map/0.0", 5, b""), path)
     assert set(store.refs()) == {small, large}, "without map outputs, which have no digest"
     assert store.ref_of("a/2") == large
     assert store.ref_of("a/map/0.0") is None
-    assert heard == ["a/1", "a/2"]
-    heard.clear()
+    assert reported == ["a/1", "a/2"]
+    reported.clear()
     store.discard("a/1")
-    assert heard == ["a/1"]
+    assert reported == ["a/1"]
     assert store.refs() == (large,)
     with pytest.raises(BlockMissingError):
         store.read("a/1", 0, 1)
     store.discard("a/1")
-    assert heard == ["a/1"]
+    assert reported == ["a/1"]
     store.delete_prefix("a/2")
-    assert heard == ["a/1", "a/2"]
+    assert reported == ["a/1", "a/2"]
     assert store.refs() == ()
 
 
@@ -205,10 +205,10 @@ def test_a_block_that_moves_to_disk_never_goes(tmp_path):
     store = TieredBlockStore(disk, memory_bytes_max=8)
     ref = block("a", b"1")
     store.put_piece(ref, 0, b"1")
-    heard = []
-    store.watch(heard.append)
+    reported = []
+    store.watch(reported.append)
     assert store.path_of("a")
-    assert set(heard) <= {"a"}
+    assert set(reported) <= {"a"}
     assert store.ref_of("a") == ref
     assert store.refs() == (ref,)
     store.close()

@@ -45,7 +45,7 @@ def test_it_is_compiled_where_there_is_a_compiler():
 
 def test_the_package_works_without_the_compiled_module():
     program = "from map_reduce.util.native import *; print(compiled, lines_of(b'a\\r\\nb'))"
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "MAP_REDUCE_COMPILED": "0"},
         capture_output=True,
@@ -53,20 +53,20 @@ def test_the_package_works_without_the_compiled_module():
         check=True,
         timeout=60,
     )
-    assert told.stdout == "None ['a', 'b']\n"
+    assert output.stdout == "None ['a', 'b']\n"
 
 
 @only_compiled
 def test_a_compiled_module_of_another_version_is_not_used():
     program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce.util import native; "
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", program + "print(native.compiled, native.lines_of(b'a'))"],
         capture_output=True,
         text=True,
         check=True,
         timeout=60,
     )
-    assert told.stdout == "None ['a']\n"
+    assert output.stdout == "None ['a']\n"
 
 
 def outcome_of(function, *given):
@@ -193,8 +193,10 @@ def test_line_ends_are_counted_within_the_data_alone(bounds):
 @only_compiled
 @given(st.data(), st.integers(0, 400))
 def test_a_text_is_found_where_bytes_find_it(data, pad):
-    letters = st.binary(max_size=300).map(lambda some: bytes(b"ab\0\xff"[one % 4] for one in some))
-    text = data.draw(letters.filter(bool).map(lambda some: some[:5]))
+    letters = st.binary(max_size=300).map(
+        lambda batch: bytes(b"ab\0\xff"[one % 4] for one in batch)
+    )
+    text = data.draw(letters.filter(bool).map(lambda batch: batch[:5]))
     given_ = (
         data.draw(letters) + b"-" * pad + data.draw(letters) + data.draw(st.just(text) | letters)
     )
@@ -259,10 +261,10 @@ def fits_int(key, value) -> bool:
 def test_pairs_are_appended_up_to_the_first_that_is_not_plain(lists):
     got: dict = {}
     expected: defaultdict = defaultdict(list)
-    for some in lists:
-        stop = leading(some, fits_any)
-        assert loops.append_pairs(got, some) == stop
-        for key, value in some[:stop]:
+    for batch in lists:
+        stop = leading(batch, fits_any)
+        assert loops.append_pairs(got, batch) == stop
+        for key, value in batch[:stop]:
             expected[key].append(value)
         assert list(map(repr, got.items())) == list(map(repr, expected.items()))
 
@@ -272,10 +274,10 @@ def test_pairs_are_appended_up_to_the_first_that_is_not_plain(lists):
 def test_pairs_are_added_up_to_the_first_that_is_not_plain(lists, each):
     got: dict = {}
     expected: defaultdict = defaultdict(int)
-    for some in lists:
-        stop = leading(some, fits_int if each is None else fits_any)
-        assert loops.add_pairs(got, some, each) == stop
-        for key, value in some[:stop]:
+    for batch in lists:
+        stop = leading(batch, fits_int if each is None else fits_any)
+        assert loops.add_pairs(got, batch, each) == stop
+        for key, value in batch[:stop]:
             expected[key] += value if each is None else each
         assert list(map(repr, got.items())) == list(map(repr, expected.items()))
 
@@ -293,7 +295,7 @@ def from_all(function, of_dict, given_, *each):
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
 def test_from_an_iterator_it_is_the_same_up_to_each_pair_that_is_not_plain(lists, each):
-    all_pairs = [pair for some in lists for pair in some]
+    all_pairs = [pair for batch in lists for pair in batch]
     for fits, function, given_each in (
         (fits_any, loops.append_from, ()),
         (fits_int if each is None else fits_any, loops.add_from, (each,)),
@@ -455,12 +457,12 @@ def test_other_threads_can_run_however_many_pairs_there_are():
 def test_pairs_are_taken_apart_whatever_their_keys(lists):
     keys_in, values_in, keys_from, values_from = [], [], [], []
     expected = []
-    for some in lists:
-        stop = leading(some, lambda key, value: True)
-        assert loops.part_pairs(keys_in, values_in, some) == stop
-        done = loops.part_from(keys_from, values_from, iter(some))
-        assert done == (len(some) if stop is None else (some[stop],))
-        expected += some[:stop]
+    for batch in lists:
+        stop = leading(batch, lambda key, value: True)
+        assert loops.part_pairs(keys_in, values_in, batch) == stop
+        done = loops.part_from(keys_from, values_from, iter(batch))
+        assert done == (len(batch) if stop is None else (batch[stop],))
+        expected += batch[:stop]
     assert list(map(repr, zip(keys_in, values_in, strict=True))) == list(map(repr, expected))
     assert list(map(repr, zip(keys_from, values_from, strict=True))) == list(map(repr, expected))
 
@@ -471,13 +473,13 @@ def test_pairs_are_taken_apart_whatever_their_keys(lists):
     st.integers(1, 5),
     st.sampled_from([2, 3, 7, PRIMES[0], PRIMES[-1]]),
 )
-def test_keys_are_dealt_out_to_their_partitions(some, partitions, prime):
+def test_keys_are_dealt_out_to_their_partitions(batch, partitions, prime):
     hands = [[] for _ in range(partitions)], [[] for _ in range(partitions)]
-    held = list(map(object.__repr__, some))
-    done = loops.deal_out(some, held, prime, *hands)
-    assert done == next((at for at, key in enumerate(some) if not fits_any(key, 0)), None)
+    held = list(map(object.__repr__, batch))
+    done = loops.deal_out(batch, held, prime, *hands)
+    assert done == next((at for at, key in enumerate(batch) if not fits_any(key, 0)), None)
     expected = [[] for _ in range(partitions)], [[] for _ in range(partitions)]
-    for key, things in zip(some[:done], held, strict=False):
+    for key, things in zip(batch[:done], held, strict=False):
         home = hash((key,)) % prime % partitions
         expected[0][home].append(key)
         expected[1][home].append(things)
@@ -489,15 +491,15 @@ def test_keys_are_dealt_out_to_their_partitions(some, partitions, prime):
     st.lists(st.tuples(st.one_of(plain_keys, keys), st.lists(st.integers(), max_size=3))),
     st.booleans(),
 )
-def test_lists_are_extended(some, counted):
-    some = [(key, values if counted else [1]) for key, values in some]
-    keys_given, lists = [key for key, _ in some], [values for _, values in some]
+def test_lists_are_extended(batch, counted):
+    batch = [(key, values if counted else [1]) for key, values in batch]
+    keys_given, lists = [key for key, _ in batch], [values for _, values in batch]
     stop = next((at for at, key in enumerate(keys_given) if not fits_any(key, 0)), None)
     groups = {"a": [7], 1: [8]}
     expected = {"a": [7], 1: [8]}
     counts = list(map(len, lists)) if counted else None
     assert loops.extend_lists(groups, keys_given, counts, list(chain(*lists))) == stop
-    for key, values in some[:stop]:
+    for key, values in batch[:stop]:
         expected.setdefault(key, []).extend(values)
     assert list(map(repr, groups.items())) == list(map(repr, expected.items()))
 
@@ -515,9 +517,9 @@ def test_lists_are_extended(some, counted):
         (["a", "b"], [1, 1], [1, 2, 3]),
     ],
 )
-def test_lists_that_do_not_belong_together_are_refused(some, counts, values):
+def test_lists_that_do_not_belong_together_are_refused(batch, counts, values):
     with pytest.raises(ValueError, match="belong together"):
-        loops.extend_lists({}, some, counts, values)
+        loops.extend_lists({}, batch, counts, values)
 
 
 @only_compiled
@@ -530,9 +532,9 @@ def test_lists_that_do_not_belong_together_are_refused(some, counts, values):
         (["a"], [1], -7, [[]]),
     ],
 )
-def test_hands_that_do_not_belong_together_are_refused(some, held, prime, hands):
+def test_hands_that_do_not_belong_together_are_refused(batch, held, prime, hands):
     with pytest.raises(ValueError, match="belong together"):
-        loops.deal_out(some, held, prime, hands, [[] for _ in hands])
+        loops.deal_out(batch, held, prime, hands, [[] for _ in hands])
     with pytest.raises(ValueError, match="belong together"):
         loops.deal_out(["a"], [1], 7, [[]], [[], []])
 
@@ -559,14 +561,14 @@ def test_no_reference_is_lost_or_kept():
     for _ in range(1000):
         groups: dict = {}
         sums: dict = {}
-        for some in lists:
-            loops.append_pairs(groups, some)
-            loops.add_pairs(sums, some)
-            loops.add_pairs(sums, some, big)
-            from_all(loops.append_from, groups, some)
-            from_all(loops.add_from, sums, some)
-            loops.part_pairs([], [], some)
-            from_all(lambda *given_: loops.part_from([], [], given_[1]), {}, some)
+        for batch in lists:
+            loops.append_pairs(groups, batch)
+            loops.add_pairs(sums, batch)
+            loops.add_pairs(sums, batch, big)
+            from_all(loops.append_from, groups, batch)
+            from_all(loops.add_from, sums, batch)
+            loops.part_pairs([], [], batch)
+            from_all(lambda *given_: loops.part_from([], [], given_[1]), {}, batch)
         loops.deal_out([key, 1.5], [value, big], 7, [[], []], [[], []])
         loops.extend_lists({"a": []}, ["a", key, 1.5], [1, 2, 1], [value, big, value, big])
         loops.extend_lists({}, [key, "b"], None, [value, big])
@@ -619,7 +621,7 @@ def test_lists_are_pickled_as_they_are_or_left_to_pickle(lists):
     data = loops.dump_lists(lists)
     if data is None:
         odd = (Level, set, complex)
-        items = [item for some in lists for item in some]
+        items = [item for batch in lists for item in batch]
         inside = [part for item in items if type(item) in (list, tuple) for part in item]
         assert any(
             type(item) in odd or (type(item) is int and not -(2**63) <= item < 2**63)
@@ -741,8 +743,8 @@ def test_small_objects_are_on_huge_pages_and_their_memory_is_given_back():
         print(during, areas_during, later - during, mb_on_huge_pages())
     """
     environment = {**os.environ, "PYTHONMALLOC": "pymalloc"}
-    told = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
-    during, areas, grown, after = map(int, told.split())
+    output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    during, areas, grown, after = map(int, output.split())
     assert during > 30
     assert areas < during / 2, "pages side by side are one area, as a process can have few"
     assert grown == 0
@@ -769,8 +771,8 @@ def test_the_free_half_of_a_huge_page_is_given_back_while_the_other_is_in_use():
         print(*(now - then for now, then in zip(counts(), before)))
     """
     environment = {**os.environ, "PYTHONMALLOC": "pymalloc"}
-    told = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
-    made, split = map(int, told.split())
+    output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    made, split = map(int, output.split())
     if made < 20:
         pytest.skip("the system has no huge pages to give")
     assert split > 10

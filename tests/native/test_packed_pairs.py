@@ -105,7 +105,7 @@ def groups_of(pairs, in_order, most=3, most_values=5) -> list[tuple[Any, list[An
         keys, lists = pairs.groups(len(found), min(most, count - len(found)), most_values)
         assert keys
         found += zip(keys, lists, strict=True)
-    assert most_of_one == max((len(some) for _, some in found), default=0)
+    assert most_of_one == max((len(key_values) for _, key_values in found), default=0)
     return found
 
 
@@ -166,11 +166,11 @@ def test_a_key_may_have_many_values_in_a_segment(segments, in_order):
     taken = loops.Pairs()
     groups: dict[str, list[Any]] = {}
     for segment in segments:
-        counts = [len(some) for some in segment.values()]
-        flat = [value for some in segment.values() for value in some]
+        counts = [len(key_values) for key_values in segment.values()]
+        flat = [value for key_values in segment.values() for value in key_values]
         assert taken.take(loops.dump_lists(([*segment], counts, flat)))
-        for key, some in segment.items():
-            groups.setdefault(key, []).extend(some)
+        for key, key_values in segment.items():
+            groups.setdefault(key, []).extend(key_values)
     expected = sorted(groups.items()) if in_order else [*groups.items()]
     assert repr(groups_of(taken, in_order)) == repr(expected)
 

@@ -192,7 +192,7 @@ def test_partitions_are_those_of_pythons_hash(keys, partitions):
     for key in keys:
         expected[hash((key,)) % PRIMES[0] % partitions].append(key)
     found = [
-        [k for data in some for k in pickle.loads(data)[0]] for some in pieces_of(table, partitions)
+        [k for data in part for k in pickle.loads(data)[0]] for part in pieces_of(table, partitions)
     ]
     assert (found if partitions > 1 else [keys]) == expected
 
@@ -214,7 +214,7 @@ def test_sums_pickled_by_one_table_are_added_by_another(
     assert table.add(pairs) is None
     assert into.add(others) is None
     data = list(chain(*pieces_of(table, partitions, most, most_bytes)))
-    assert all(into.merge(some) is None for some in data)
+    assert all(into.merge(part) is None for part in data)
     assert dict(items_of(into)) == sums_of(others + pairs)
     assert len(data) >= len(table) / most
 

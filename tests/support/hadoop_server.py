@@ -115,11 +115,11 @@ class Hadoop:
             "dfs.replication": "1",
             "dfs.blocksize": str(BLOCK_BYTES),
         }
-        told = (
+        description = (
             f"<property><name>{n}</name><value>{v}</value></property>" for n, v in settings.items()
         )
         (self._folder / "hdfs-site.xml").write_text(
-            f"<configuration>{''.join(told)}</configuration>"
+            f"<configuration>{''.join(description)}</configuration>"
         )
 
     def start(self) -> None:

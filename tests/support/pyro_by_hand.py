@@ -92,8 +92,8 @@ def proof_by_hand(
     secret: bytes, speaker: str, hello: str, challenge: str, daemon: tuple[object, ...]
 ) -> bytes:
     """What shows that one has the secret, worked out anew from the description of it."""
-    said = f"map-reduce/4\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
-    return hmac.new(secret, said.encode(), "sha256").hexdigest().encode()
+    transcript = f"map-reduce/4\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
+    return hmac.new(secret, transcript.encode(), "sha256").hexdigest().encode()
 
 
 def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:

@@ -71,14 +71,14 @@ class Heard:
         self._some = threading.Condition()
 
     def hear(self, task):
-        def heard(answer):
+        def callbacks(answer):
             with self._some:
                 assert task not in self.of, "an item is answered once"
                 self.of[task] = answer
                 self.threads.add(threading.get_ident())
                 self._some.notify_all()
 
-        return heard
+        return callbacks
 
     def await_all(self, count):
         with self._some:
@@ -92,7 +92,7 @@ def network():
 
 
 @pytest.fixture
-def heard():
+def callbacks():
     return Heard()
 
 
@@ -111,50 +111,50 @@ def stop(task):
     return StopAttempt(AttemptId("job", "map", task, 0), 1)
 
 
-def put(post, heard, *tasks, peer=NODE):
+def put(post, callbacks, *tasks, peer=NODE):
     for task in tasks:
-        post.put(peer.address, task, stop(task), heard.hear(task))
+        post.put(peer.address, task, stop(task), callbacks.hear(task))
 
 
-def together(post, network, heard, *tasks):
+def together(post, network, callbacks, *tasks):
     """Have these go in one batch, after task 0 alone."""
     gate = network.gates[NODE.address] = threading.Event()
-    put(post, heard, 0)
+    put(post, callbacks, 0)
     post.flush()
     assert network.arrived.acquire(timeout=WAIT_S)
-    put(post, heard, *tasks)
+    put(post, callbacks, *tasks)
     post.flush()
     gate.set()
 
 
-def test_messages_put_during_a_call_are_sent_together_and_in_order(post, network, heard):
-    together(post, network, heard, 1, 2, 3)
-    assert heard.await_all(4) == [Done()] * 4
+def test_messages_put_during_a_call_are_sent_together_and_in_order(post, network, callbacks):
+    together(post, network, callbacks, 1, 2, 3)
+    assert callbacks.await_all(4) == [Done()] * 4
     assert network.requests == [(NODE.address, [0]), (NODE.address, [1, 2, 3])]
 
 
-def test_a_batch_is_bounded_in_number(post, network, heard):
-    together(post, network, heard, *range(1, 2 * ITEMS_MAX + 2))
-    heard.await_all(2 * ITEMS_MAX + 2)
+def test_a_batch_is_bounded_in_number(post, network, callbacks):
+    together(post, network, callbacks, *range(1, 2 * ITEMS_MAX + 2))
+    callbacks.await_all(2 * ITEMS_MAX + 2)
     assert [len(tasks) for _, tasks in network.requests] == [1, ITEMS_MAX, ITEMS_MAX, 1]
 
 
-def test_each_has_an_answer_of_its_own(post, network, heard):
+def test_each_has_an_answer_of_its_own(post, network, callbacks):
     network.answers = {1: Busy(), 3: No("no")}
-    together(post, network, heard, 1, 2, 3)
-    assert heard.await_all(4) == [Done(), Busy(), Done(), No("no")]
+    together(post, network, callbacks, 1, 2, 3)
+    assert callbacks.await_all(4) == [Done(), Busy(), Done(), No("no")]
 
 
-def test_one_that_cannot_be_read_does_no_harm_to_the_others(post, network, heard):
+def test_one_that_cannot_be_read_does_no_harm_to_the_others(post, network, callbacks):
     network.unreadable = {2}
-    together(post, network, heard, 1, 2, 3)
-    answers = heard.await_all(4)
+    together(post, network, callbacks, 1, 2, 3)
+    answers = callbacks.await_all(4)
     assert [type(answer) for answer in answers[:2] + answers[3:]] == [Done] * 3
     assert "request is invalid" in str(answers[2])
     assert [tasks for _, tasks in network.requests] == [[0], [1, 2, 3], [1], [2], [3]]
 
 
-def test_a_peer_that_dies_while_it_is_asked_one_by_one_is_waited_for_once(post, network, heard):
+def test_a_peer_that_dies_while_it_is_asked_one_by_one_is_waited_for_once(post, network, callbacks):
     plain, asked = network.call, []
 
     def call(peer, request, timeout_s):
@@ -166,82 +166,86 @@ def test_a_peer_that_dies_while_it_is_asked_one_by_one_is_waited_for_once(post, 
 
     network.call = call
     network.unreadable = {2}
-    together(post, network, heard, 1, 2, 3)
-    answers = heard.await_all(4)
+    together(post, network, callbacks, 1, 2, 3)
+    answers = callbacks.await_all(4)
     assert [type(answer) for answer in answers] == [Done, Done, Unreachable, Unreachable]
     for _ in range(3):
         assert network.arrived.acquire(timeout=WAIT_S)
     assert not network.arrived.acquire(blocking=False)
 
 
-def test_a_batch_that_is_answered_in_part_is_asked_one_by_one(post, network, heard):
+def test_a_batch_that_is_answered_in_part_is_asked_one_by_one(post, network, callbacks):
     network.lose = 1
-    put(post, heard, 1, 2)
+    put(post, callbacks, 1, 2)
     post.flush()
-    assert heard.await_all(2) == [Done(), Done()]
+    assert callbacks.await_all(2) == [Done(), Done()]
 
 
-def test_one_that_cannot_be_encoded_does_no_harm_to_the_others(post, heard):
-    post.put(NODE.address, 1, StopAttempt(AttemptId("job", "map", 1 << 70, 0), 1), heard.hear(1))
-    put(post, heard, 2)
+def test_one_that_cannot_be_encoded_does_no_harm_to_the_others(post, callbacks):
+    post.put(
+        NODE.address, 1, StopAttempt(AttemptId("job", "map", 1 << 70, 0), 1), callbacks.hear(1)
+    )
+    put(post, callbacks, 2)
     post.flush()
-    answers = heard.await_all(2)
+    answers = callbacks.await_all(2)
     assert isinstance(answers[0], ProtocolError)
     assert answers[1] == Done()
 
 
-def test_all_items_of_a_batch_fail_if_its_peer_dies_and_later_items_are_sent(post, network, heard):
+def test_all_items_of_a_batch_fail_if_its_peer_dies_and_later_items_are_sent(
+    post, network, callbacks
+):
     gate = network.gates[NODE.address] = threading.Event()
-    put(post, heard, 0, 1)
+    put(post, callbacks, 0, 1)
     post.flush()
     assert network.arrived.acquire(timeout=WAIT_S)
-    put(post, heard, 2)
+    put(post, callbacks, 2)
     post.flush()
     network.dead.add(NODE.address)
     gate.set()
-    assert [type(answer) for answer in heard.await_all(3)] == [Unreachable] * 3
+    assert [type(answer) for answer in callbacks.await_all(3)] == [Unreachable] * 3
     network.dead.clear()
-    put(post, heard, 3)
+    put(post, callbacks, 3)
     post.flush()
-    assert heard.await_all(4)[3] == Done()
+    assert callbacks.await_all(4)[3] == Done()
     assert network.requests == [(NODE.address, [3])]
 
 
-def test_a_silent_peer_does_not_delay_other_peers(post, network, heard):
+def test_a_silent_peer_does_not_delay_other_peers(post, network, callbacks):
     gate = threading.Event()
     for number in range(SENDERS_MAX - 1):
         silent = Member(Address("silent", number), 1)
         network.gates[silent.address] = gate
         for task in range(10 * number, 10 * number + 3):
-            put(post, heard, 1000 + task, peer=silent)
+            put(post, callbacks, 1000 + task, peer=silent)
             post.flush()
-    put(post, heard, 1, 2, peer=OTHER)
+    put(post, callbacks, 1, 2, peer=OTHER)
     post.flush()
-    assert heard.await_all(2) == [Done(), Done()]
+    assert callbacks.await_all(2) == [Done(), Done()]
     gate.set()
-    heard.await_all(2 + 3 * (SENDERS_MAX - 1))
+    callbacks.await_all(2 + 3 * (SENDERS_MAX - 1))
 
 
-def test_a_failing_callback_does_not_affect_other_items(post, network, heard):
+def test_a_failing_callback_does_not_affect_other_items(post, network, callbacks):
     def fault(answer):
         raise ZeroDivisionError
 
     post.put(NODE.address, 0, stop(0), fault)
-    put(post, heard, 1)
+    put(post, callbacks, 1)
     post.flush()
-    put(post, heard, 2)
+    put(post, callbacks, 2)
     post.flush()
-    assert heard.await_all(2) == [Done(), Done()]
+    assert callbacks.await_all(2) == [Done(), Done()]
 
 
-def test_a_message_to_this_node_itself_needs_no_thread(network, heard):
+def test_a_message_to_this_node_itself_needs_no_thread(network, callbacks):
     def handler(request):
         return answer_each(request.body.orders, lambda order: Done())
 
     post = post_of(network, handler)
-    put(post, heard, 1, peer=ME)
-    assert heard.of == {1: Done()}
-    assert heard.threads == {threading.get_ident()}
+    put(post, callbacks, 1, peer=ME)
+    assert callbacks.of == {1: Done()}
+    assert callbacks.threads == {threading.get_ident()}
     assert network.requests == []
     post.close()
 
@@ -255,47 +259,47 @@ def test_a_fault_of_the_handler_in_one_is_that_ones_alone():
     assert "ZeroDivisionError" in fault.reason
 
 
-def test_closing_awaits_batches_in_flight_and_drops_queued_items(network, heard):
+def test_closing_awaits_batches_in_flight_and_drops_queued_items(network, callbacks):
     post = post_of(network)
     gate = network.gates[NODE.address] = threading.Event()
-    put(post, heard, 0)
+    put(post, callbacks, 0)
     post.flush()
     assert network.arrived.acquire(timeout=WAIT_S)
-    put(post, heard, 1)
+    put(post, callbacks, 1)
     closing = threading.Thread(target=post.close)
     closing.start()
     while post.has(NODE.address, 1):
         pass  # until it has been dropped
     gate.set()
     closing.join(WAIT_S)
-    assert heard.of == {0: Done()}
-    put(post, heard, 2)
+    assert callbacks.of == {0: Done()}
+    put(post, callbacks, 2)
     post.flush()
     assert network.requests == [(NODE.address, [0])]
 
 
-def test_an_unexpected_transport_error_reaches_the_callback(post, network, heard):
+def test_an_unexpected_transport_error_reaches_the_callback(post, network, callbacks):
     def call(peer, request, timeout_s):
         raise ZeroDivisionError
 
     network.call = call
-    put(post, heard, 1, 2)
+    put(post, callbacks, 1, 2)
     post.flush()
-    assert [type(answer) for answer in heard.await_all(2)] == [ClusterError] * 2
+    assert [type(answer) for answer in callbacks.await_all(2)] == [ClusterError] * 2
 
 
 SPEC = SimpleNamespace(functions=Functions(b"", None, b""), rules=TaskRules())
 
 
 @pytest.fixture
-def said():
+def scheduler_events():
     """What the scheduler hears."""
     return queue.SimpleQueue()
 
 
 @pytest.fixture
-def orders(post, said):
-    return Orders(post, ME.address, SPEC, 1, 9.0, said.put)
+def orders(post, scheduler_events):
+    return Orders(post, ME.address, SPEC, 1, 9.0, scheduler_events.put)
 
 
 def attempt(task):
@@ -306,9 +310,9 @@ def start(task):
     return Start(NODE, attempt(task), CheckWork(), False)
 
 
-def test_an_attempt_is_stopped_after_its_start_or_never_started(orders, network, said):
-    told = []
-    network.call = recording(network.call, told)
+def test_an_attempt_is_stopped_after_its_start_or_never_started(orders, network, scheduler_events):
+    received = []
+    network.call = recording(network.call, received)
     gate = network.gates[NODE.address] = threading.Event()
     orders.start(start(0))
     orders.flush()
@@ -319,37 +323,37 @@ def test_an_attempt_is_stopped_after_its_start_or_never_started(orders, network,
     orders.start(start(2))
     orders.flush()
     gate.set()
-    taken = [said.get(timeout=WAIT_S) for _ in range(2)]
+    taken = [scheduler_events.get(timeout=WAIT_S) for _ in range(2)]
     assert taken == [AttemptTaken(attempt(task), NODE) for task in (0, 2)]
-    assert told == [(StartAttempt, 0), (StopAttempt, 0), (StartAttempt, 2)]
+    assert received == [(StartAttempt, 0), (StopAttempt, 0), (StartAttempt, 2)]
 
 
-def recording(call, told):
+def recording(call, received):
     def record(peer, request, timeout_s):
         body = wire.decode_request(wire.encode_request(request)).body
-        told.extend((type(order), order.attempt.task) for order in body.orders)
+        received.extend((type(order), order.attempt.task) for order in body.orders)
         return call(peer, request, timeout_s)
 
     return record
 
 
-def test_a_scheduler_gets_the_answer_to_each_order(orders, network, said):
+def test_a_scheduler_gets_the_answer_to_each_order(orders, network, scheduler_events):
     network.answers = {1: Busy(), 2: No("no such thing")}
     for task in range(3):
         orders.start(start(task))
     orders.flush()
-    first, second, third = (said.get(timeout=WAIT_S) for _ in range(3))
+    first, second, third = (scheduler_events.get(timeout=WAIT_S) for _ in range(3))
     assert first == AttemptTaken(attempt(0), NODE)
     assert second == AttemptRefused(attempt(1), NODE, busy=True)
     assert (third.attempt, third.busy) == (attempt(2), False)
     assert "no such thing" in third.reason
 
 
-def test_a_scheduler_gets_an_error_for_each_unanswered_order(orders, network, said):
+def test_a_scheduler_gets_an_error_for_each_unanswered_order(orders, network, scheduler_events):
     network.dead.add(NODE.address)
     for task in range(3):
         orders.start(start(task))
     orders.flush()
-    refused = [said.get(timeout=WAIT_S) for _ in range(3)]
+    refused = [scheduler_events.get(timeout=WAIT_S) for _ in range(3)]
     assert [one.attempt.task for one in refused] == [0, 1, 2]
     assert all("is dead" in one.reason and not one.busy for one in refused)

@@ -287,12 +287,12 @@ def test_nodes_that_a_caller_does_not_believe(
 
 def first_of_tls() -> bytes:
     """What a client says first."""
-    said = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client = context.wrap_bio(ssl.MemoryBIO(), said, server_hostname="node")
+    client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="node")
     with contextlib.suppress(ssl.SSLWantReadError):
         client.do_handshake()
-    return said.read()
+    return outgoing.read()
 
 
 CLOSE_NOTIFY = b"\x15\x03\x03\x00\x02\x01\x00"

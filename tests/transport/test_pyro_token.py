@@ -54,14 +54,14 @@ def test_a_wrong_proof_is_the_end(node: Node, hands: Hands) -> None:
 
 def test_an_overheard_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
     """All that an honest caller sent, sent once more."""
-    heard: list[bytes] = []
+    overheard: list[bytes] = []
     honest = hands(node.address)
-    honest.send = lambda data: heard.append(data) or Hand.send(honest, data)  # type: ignore[method-assign,func-returns-value]
+    honest.send = lambda data: overheard.append(data) or Hand.send(honest, data)  # type: ignore[method-assign,func-returns-value]
     assert b"bulk" in honest.greet()
     again = hands(node.address)
-    again.send(heard[0])
+    again.send(overheard[0])
     assert b"map-reduce/4" in again.receive()
-    again.send(heard[1])
+    again.send(overheard[1])
     assert again.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
 
 
@@ -120,13 +120,13 @@ def test_the_token_is_not_sent_and_not_shown(
 ) -> None:
     with caplog.at_level(logging.DEBUG):
         hand = hands(node.address)
-        said: list[bytes] = []
-        hand.send = lambda data: said.append(data) or Hand.send(hand, data)  # type: ignore[method-assign,func-returns-value]
-        said.append(hand.greet())
-        said.append(hands(node.address).greet(secret=OTHER.secret))
+        sent_bytes: list[bytes] = []
+        hand.send = lambda data: sent_bytes.append(data) or Hand.send(hand, data)  # type: ignore[method-assign,func-returns-value]
+        sent_bytes.append(hand.greet())
+        sent_bytes.append(hands(node.address).greet(secret=OTHER.secret))
     text = caplog.text + repr(TOKEN) + str(TOKEN)
     for secret in (TOKEN.secret, TOKEN.secret.hex().encode(), repr(TOKEN.secret).encode()):
-        assert secret not in b"".join(said) + text.encode()
+        assert secret not in b"".join(sent_bytes) + text.encode()
 
 
 def test_a_token_is_for_loopback(transport: Transports) -> None:

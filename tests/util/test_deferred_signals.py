@@ -21,11 +21,11 @@ def interruptible() -> Iterator[None]:
 
 
 def test_a_handler_runs_when_the_answer_is_there() -> None:
-    undisturbed, done = Undisturbed(), []
+    deferred, done = Undisturbed(), []
 
     def answer() -> None:
-        with undisturbed:
-            with undisturbed:
+        with deferred:
+            with deferred:
                 signal.raise_signal(signal.SIGINT)
                 done.append("inside")
             done.append("outside")
@@ -40,24 +40,24 @@ def test_a_handler_runs_when_the_answer_is_there() -> None:
 
 
 def test_one_handler_that_raises_keeps_no_other_from_its_place() -> None:
-    heard: list[int] = []
+    received: list[int] = []
 
     def note(number: int, frame: FrameType | None) -> None:
-        heard.append(number)
+        received.append(number)
         raise TimeoutError
 
     def answer() -> None:
         with Undisturbed():
             signal.raise_signal(signal.SIGINT)
             signal.raise_signal(signal.SIGALRM)
-            assert not heard
+            assert not received
 
     before = signal.signal(signal.SIGALRM, note)
     interrupted = signal.getsignal(signal.SIGINT)
     try:
         with pytest.raises((TimeoutError, KeyboardInterrupt)):
             answer()
-        assert heard == [signal.SIGALRM]
+        assert received == [signal.SIGALRM]
         assert signal.getsignal(signal.SIGALRM) is note
         assert signal.getsignal(signal.SIGINT) is interrupted
     finally:
@@ -78,10 +78,10 @@ def test_a_finalizer_may_ask_the_node_while_handlers_are_put_back() -> None:
 
 
 def test_other_threads_are_not_concerned() -> None:
-    undisturbed, entered = Undisturbed(), threading.Event()
+    deferred, entered = Undisturbed(), threading.Event()
 
     def enter() -> None:
-        with undisturbed:
+        with deferred:
             entered.set()
 
     thread = threading.Thread(target=enter)

@@ -77,8 +77,8 @@ def test_the_order_is_total_and_sorting_follows_it(values):
 @given(values_of_a_kind, st.integers())
 def test_the_order_of_two_does_not_depend_on_the_others(values, seed):
     ordered = in_order(values)
-    some = random.Random(seed).sample(range(len(ordered)), len(ordered) // 2)
-    part = [ordered[at] for at in sorted(some)]
+    chosen = random.Random(seed).sample(range(len(ordered)), len(ordered) // 2)
+    part = [ordered[at] for at in sorted(chosen)]
     assert list(map(id, in_order(part))) == list(map(id, part))
 
 
