@@ -506,7 +506,7 @@ def test_lists_are_extended(batch, counted):
 
 @only_compiled
 @pytest.mark.parametrize(
-    ("some", "counts", "values"),
+    ("batch", "counts", "values"),
     [
         (["a"], None, []),
         (["a"], None, [1, 2]),
@@ -524,7 +524,7 @@ def test_lists_that_do_not_belong_together_are_refused(batch, counts, values):
 
 @only_compiled
 @pytest.mark.parametrize(
-    ("some", "held", "prime", "hands"),
+    ("batch", "held", "prime", "hands"),
     [
         (["a"], [], 7, [[]]),
         (["a"], [1], 7, []),

@@ -71,14 +71,14 @@ class Heard:
         self._some = threading.Condition()
 
     def hear(self, task):
-        def callbacks(answer):
+        def on_answer(answer):
             with self._some:
                 assert task not in self.of, "an item is answered once"
                 self.of[task] = answer
                 self.threads.add(threading.get_ident())
                 self._some.notify_all()
 
-        return callbacks
+        return on_answer
 
     def await_all(self, count):
         with self._some:
