@@ -158,7 +158,7 @@ AnswerHeard = Callable[[Answer | ClusterError], None]
 """Called with an item's answer or error, from a sender thread or the caller's thread."""
 
 
-class _Submission(NamedTuple):
+class _QueuedRequest(NamedTuple):
     item: Any  # encoded if it goes to another node
     on_answer: AnswerHeard
 
@@ -180,21 +180,21 @@ class Post(Generic[Item]):
         self._threads = Threads(name, threads_max=SENDERS_MAX)
         self._lock = threading.Lock()
         self._closed = False
-        self._outbox: Outbox[Address, _Submission] = Outbox(
+        self._outbox: Outbox[Address, _QueuedRequest] = Outbox(
             items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX
         )
 
     def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerHeard) -> None:
         """Send the item with the next :meth:`flush`, or at once if the peer is this node."""
         if peer == self._peers.member.address:
-            self._deliver(peer, (_Submission(item, on_answer),))
+            self._deliver(peer, (_QueuedRequest(item, on_answer),))
             return
         try:
             encoded = msgspec.msgpack.encode(item)  # once, which also gives its length
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             on_answer(ProtocolError(f"a {type(item).__name__} cannot be encoded: {error}"))
             return
-        submission = _Submission(msgspec.Raw(encoded), on_answer)
+        submission = _QueuedRequest(msgspec.Raw(encoded), on_answer)
         with self._lock:
             if not self._closed:
                 self._outbox.put(peer, key, submission, len(encoded))
@@ -237,14 +237,14 @@ class Post(Generic[Item]):
                 with self._lock:
                     self._outbox.done(batch.peer)
 
-    def _deliver(self, peer: Address, submissions: Sequence[_Submission]) -> None:
+    def _deliver(self, peer: Address, submissions: Sequence[_QueuedRequest]) -> None:
         """Send the items, and give each its answer."""
         answers = self._ask(peer, submissions)
         for submission, answer in zip(submissions, answers, strict=True):
             run_guarded(partial(submission.on_answer, answer), self._name)
 
     def _ask_one_by_one(
-        self, peer: Address, submissions: Sequence[_Submission]
+        self, peer: Address, submissions: Sequence[_QueuedRequest]
     ) -> Sequence[Answer | ClusterError]:
         answers: list[Answer | ClusterError] = []
         for submission in submissions:
@@ -255,7 +255,7 @@ class Post(Generic[Item]):
         return answers
 
     def _ask(
-        self, peer: Address, submissions: Sequence[_Submission]
+        self, peer: Address, submissions: Sequence[_QueuedRequest]
     ) -> Sequence[Answer | ClusterError]:
         """The answer or error for each item."""
         request = self._envelope(tuple(submission.item for submission in submissions))

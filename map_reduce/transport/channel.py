@@ -34,7 +34,7 @@ from Pyro4 import errors as pyro_errors
 from Pyro4 import message
 
 from map_reduce.errors import ProtocolError
-from map_reduce.transport.compression import Packer, unpack
+from map_reduce.transport import compression
 from map_reduce.transport.frame_body import CALL_NAMES_BYTES_MAX, SERIALIZER_ID
 from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
@@ -76,7 +76,7 @@ class Channel:
         self.sock = sock
         self._was_cut = False
         self._deadline = self._timeout_set_at = 0.0  # of the socket's timeout, and when it was set
-        self._packer: Packer | None = None
+        self._packer: compression.Packer | None = None
         self._set_options()
 
     def _set_options(self) -> None:
@@ -135,7 +135,7 @@ class Channel:
             raise ConnectionLost("the peer closed the connection", midway=False)
         return byte
 
-    def pack_by(self, packer: Packer) -> None:
+    def pack_by(self, packer: compression.Packer) -> None:
         """Accept compressed frames from here on, and send them if that saves time."""
         self._packer = packer
 
@@ -221,7 +221,7 @@ class Channel:
             )
         body = self._receive_body(frame.data_size, deadline)
         if frame.flags:
-            body = unpack(body, body_bytes_max)
+            body = compression.unpack(body, body_bytes_max)
         return Frame(frame.type, frame.seq, body)
 
     def frame_begins(self) -> None:
