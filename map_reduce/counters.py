@@ -47,7 +47,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.errors import CounterError, UserCodeError, shown
-from map_reduce.messages.work import COUNT_MAX, COUNTERS_MAX
+from map_reduce.messages.tally import COUNT_MAX, COUNTERS_MAX
 from map_reduce.util.attempt_local import AttemptLocal
 
 NAME_CHARACTERS_MAX = 100

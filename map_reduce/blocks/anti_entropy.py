@@ -44,7 +44,7 @@ from map_reduce.messages.identifiers import (
     Member,
     identifier_of,
 )
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Ask, Procedure
 
 LISTED_MAX = 256

@@ -36,8 +36,9 @@ from map_reduce.messages.identifiers import (
     PIECE_BYTES,
     new_digest,
 )
-from map_reduce.util.fs import cannot_keep, copy_file, remove, sync_path
+from map_reduce.util.fs import cannot_keep, sync_path
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import copy_file, remove
 
 log = Log(__name__)
 PART_SUFFIX = ".part"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from map_reduce.cli.flags import NETWORK_HOSTS_MAX
 from map_reduce.errors import ConfigError
 from map_reduce.transport.credentials import describe
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 from map_reduce.util.lazy import Late
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from map_reduce.server.discovery import ClusterFile, read_cluster_file, write_cl
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Access, connect
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.user_folders import cluster_file_path
 
 COMPLETE_S_MAX = 90.0
 RING_POLL_S = 0.2

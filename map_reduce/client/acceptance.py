@@ -12,8 +12,8 @@ from map_reduce.client.cluster.poller import JobSource
 from map_reduce.errors import (
     ClusterError,
 )
-from map_reduce.messages.blocks import Replica
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.paxos import Record, may_become_quorum
 from map_reduce.records.record import Birth

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
-from map_reduce.util.environment import ADDRESS_VARIABLE, may_know_a_cluster
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,7 +62,7 @@ def _start_embedded(slots: int | None) -> tuple[Access, int]:
     """Start a node in this process; also return its number of workers."""
     interpreter = embedded.begin()
     try:
-        from map_reduce.util.machine import not_collecting
+        from map_reduce.util.gc_pause import not_collecting
 
         with not_collecting():  # most of it is imports, while workers start
             from dataclasses import replace
@@ -120,7 +120,7 @@ def _is_a_task() -> bool:
 def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
     """Connect to a cluster. The imports are late, because an embedded node needs no network."""
     from map_reduce.errors import ClusterError
-    from map_reduce.util.machine import not_collecting
+    from map_reduce.util.gc_pause import not_collecting
 
     with not_collecting():  # most of it is imports
         from map_reduce.server.configs import NodeConfig

@@ -61,7 +61,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.records.record import Birth
-from map_reduce.ring.lookup import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, Placement
 from map_reduce.session.cluster import Access
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports

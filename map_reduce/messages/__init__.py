@@ -7,24 +7,37 @@ User functions, user data and user exceptions are opaque ``bytes`` that a daemon
 Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
 :class:`No` or, by a node of another cluster, :class:`WrongCluster`.
 
-Worker processes import only ``work.py``. So the others are imported when a name is taken from the
-package itself.
+Worker processes import only ``work.py`` and what it needs. So the others are imported when a name
+is taken from the package itself.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
-    MODULES = {"base", "blocks", "identifiers", "jobs", "names", "nodes", "requests", "work"}
+    MODULES = {
+        *("base", "blocks", "history", "identifiers", "jobs", "local_files", "names", "nodes"),
+        *(
+            "orders",
+            "records",
+            "requests",
+            "ring",
+            "splits",
+            "tally",
+            "timeline",
+            "timeouts",
+            "work",
+        ),
+    }
 
     def __getattr__(name: str) -> Any:
         if name in MODULES or name.startswith("__"):
             raise AttributeError(name)  # so the import system looks for a module of this name
-        from map_reduce.messages import requests
-
+        requests = import_module("map_reduce.messages.requests")
         for known, value in vars(requests).items():
             if not known.startswith("__"):
                 globals()[known] = value

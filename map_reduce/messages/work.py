@@ -1,344 +1,26 @@
-"""What worker processes are told about their work, and what they answer."""
+"""The attempts that worker processes receive, and the outcomes that they return."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import takewhile
+from collections.abc import Iterable
 from typing import Annotated, Literal
 
 import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.splits import BlockRef, Split
+from map_reduce.messages.tally import Skipping, Suspect, Tally
 
+HEAVY_S = 0.001
+"""A record that takes less than this on average is not heavy."""
 
-class BlockRef(msgspec.Struct, frozen=True, array_like=True):
-    """A block's name, its length and the digest of its bytes (``messages/identifiers.py``)."""
+SAMPLE_SPLITS_MAX = 64
 
-    name: str
-    size_bytes: Count
-    digest: bytes
+SAMPLE_RANGES_MAX = 4096
+"""Limits of a sample, which a node reads and maps for a client."""
 
-
-# ----------------------------------------------------------------------
-# Splits: the input of map tasks.
-
-
-class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """A few items inside the job's specification.
-
-    ``data`` is a pickled list of items (``keyed`` false: keys are first_index, first_index + 1, …)
-    or of (key, value). ``picked``: they are from all parts of the input, as (key, value, file,
-    number), with their origin (``counters.py``).
-    """
-
-    data: bytes
-    count: int
-    first_index: int
-    keyed: bool
-    picked: bool = False
-
-    def in_block(self, ref: BlockRef, *, lasting: bool = False) -> "BlockItems":
-        """The same items with ``data`` in that block."""
-        rest = {name: getattr(self, name) for name in self.__struct_fields__ if name != "data"}
-        return BlockItems(ref=ref, lasting=lasting, **rest)
-
-
-class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Like InlineItems, but the pickled list is in a block of the ring.
-
-    ``lasting``: the block outlives the job, and other jobs read it, too.
-    """
-
-    ref: BlockRef
-    count: int
-    first_index: int
-    keyed: bool
-    lasting: bool = False
-    picked: bool = False
-
-
-class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """(key, result) pairs that other jobs have made: pickled ([keys], [values]), one after another,
-    inline or in a block of another job."""
-
-    inline: bytes
-    ref: BlockRef | None
-    count: int
-
-
-class Rows(msgspec.Struct, frozen=True, array_like=True):
-    """The records of a text: its lines, or the values in them."""
-
-    kind: str = ""  # a name in ``readers/lines.py``
-    separator: str = ""  # of CSV, such as ";" or ", "; "" until it is read from the first row
-    columns: tuple[str, ...] = ()  # of CSV: () until the first row has named them; of tables: some
-    named: bool = True  # rows are dicts; otherwise lists
-    skip: int = 0  # lines above the first row
-    begin: str = ""  # a pattern for the first lines of records
-    escape: str = ""  # of CSV: the character before quotes within quoted fields
-    quoted: bool = True  # whether quotes of CSV enclose fields
-    texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
-    header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
-
-
-class TextFormat(msgspec.Struct, frozen=True, array_like=True):
-    """The rules that turn a file's bytes into records, for all code in ``map_reduce/inputs``.
-
-    For a whole file, they are the user's choices, and the file's first bytes determine the rest.
-    For a part, they are complete.
-    """
-
-    encoding: str = "utf-8"
-    errors: str = "strict"
-    compression: str = ""  # for older jobs; the file's first bytes show it
-    line_end: str = "\n"  # or "\r"
-    rows: Rows = Rows()
-
-
-class Storage(msgspec.Struct, frozen=True, array_like=True):
-    """Access to a file at an address. It can contain credentials, so it is not shown."""
-
-    address: str = ""  # if the split's path leaves out its secret parts
-    options: str = ""  # for its file system, as JSON
-
-    def __repr__(self) -> str:
-        return "Storage(…)"
-
-
-class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Lines of a file that the node opens itself: its bytes start … end, cut at line ends.
-
-    The fields from ``file_size`` on describe the file at submission, to detect changes; the file
-    may have grown.
-
-    A compressed file can be one split, with start 0 and end = file_size. Or it has several, which
-    are parts of its decompressed text. Each has the lines that begin from ``text_start`` on and
-    before ``text_end``, and its start and end give its share of the file.
-    """
-
-    path: str  # absolute, or an address
-    start: int
-    end: int
-    first_line: int  # the number, from 0, of the line at start
-    file_size: int
-    file_mtime_ns: int
-    format: TextFormat
-    ending: int = 0  # a checksum of the inode and the last bytes, or the ETag; 0 if unknown
-    storage: Storage = Storage()
-    text_start: int = 0
-    text_end: int = 0  # 0: the end of the text
-    is_numbered: bool = True  # False: the lines before it are not counted, and first_line is 0
-
-    @property
-    def is_of_packed(self) -> bool:
-        """Whether it is a part of a compressed file."""
-        return self.text_start > 0 or self.text_end > 0
-
-
-class SmallFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file of FileTexts. The fields from ``size`` on are like FileText's."""
-
-    name: str  # its path after the prefix
-    size: int
-    mtime_ns: int
-    compression: str = ""  # as TextFormat's
-    ending: int = 0
-
-
-class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Lines of several files that the node opens itself: all of each, one file after another.
-
-    Their common parts are stored once, so that a job can have a great many of them.
-    """
-
-    prefix: str  # the beginning of all paths
-    encoding: str  # this and ``errors`` are for jobs of version 0.1, which have no ``common``
-    errors: str
-    files: tuple[SmallFile, ...]
-    common: FileText | None = None  # the fields that are equal in all of them
-
-    @classmethod
-    def of(cls, texts: Sequence[FileText]) -> "FileTexts":
-        """A split of whole files, which all have one format and storage."""
-        first, last = min(text.path for text in texts), max(text.path for text in texts)
-        alike = takewhile(lambda letters: letters[0] == letters[1], zip(first, last, strict=False))
-        prefix = first[: len(list(alike))]
-        files = (
-            SmallFile(
-                text.path[len(prefix) :],
-                text.file_size,
-                text.file_mtime_ns,
-                ending=text.ending,
-            )
-            for text in texts
-        )
-        return cls(prefix, "", "", tuple(files), _of_file(texts[0], "", SmallFile("", 0, 0)))
-
-    def texts(self) -> Iterator[FileText]:
-        """Each file as its own split."""
-        common = self.common
-        if common is None:
-            common = FileText("", 0, 0, 0, 0, 0, TextFormat(self.encoding, self.errors))
-        for file in self.files:
-            yield _of_file(common, self.prefix + file.name, file)
-
-
-def _of_file(text: FileText, path: str, file: SmallFile) -> FileText:
-    """The split of another whole file of the same kind."""
-    return msgspec.structs.replace(
-        text,
-        path=path,
-        end=file.size,
-        file_size=file.size,
-        file_mtime_ns=file.mtime_ns,
-        ending=file.ending,
-    )
-
-
-class BlockText(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Like FileText, with the (decompressed) bytes in a block. ``path`` is only for messages."""
-
-    ref: BlockRef
-    path: str
-    start: int  # the position of the block's first byte in the decompressed file
-    first_line: int
-    format: TextFormat
-    lasting: bool = False  # as in BlockItems
-
-
-class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file that could not be read when its job was submitted."""
-
-    path: str  # for messages
-    error: str
-
-
-class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Unreadable files of a job that can leave out bad records: each counts as one record."""
-
-    files: tuple[UnreadFile, ...]
-
-
-Split = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
-
-
-def block_of(split: Split) -> BlockRef | None:
-    """The block that contains a split; None if the split is inline or in files."""
-    return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
-
-
-def records_of(split: Split) -> int | None:
-    """The number of records in a split; None if unknown, for example for text."""
-    return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
-
-
-def path_of(split: Split) -> str:
-    """The file that a node must open for the split, or the first of several; "" if none."""
-    if isinstance(split, FileTexts):
-        return split.prefix + split.files[0].name if split.files else split.prefix
-    return split.path if isinstance(split, FileText) else ""
-
-
-def size_bytes_of(split: Split) -> int:
-    """The size of a split's data."""
-    if isinstance(split, FileText):
-        return split.end - split.start
-    if isinstance(split, FileTexts):
-        return sum(file.size for file in split.files)
-    if isinstance(split, UnreadFiles):
-        return 0
-    if (block := block_of(split)) is not None:
-        return block.size_bytes
-    return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]
-
-
-# ----------------------------------------------------------------------
-# What an attempt reports about its user code: counters, and the records that it left out.
-
-
-COUNTERS_MAX = 100
-"""Most counters of a job."""
-
-COUNT_MAX = 1 << 62
-"""Largest absolute value of a counter; it fits into a message with a margin."""
-
-STACKS_MAX = 200
-"""Most stacks of a profile: those that took the most time."""
-
-BAD_RECORDS_KEPT_MAX = 100
-"""Records left out that an attempt or a job keeps for inspection; all are counted."""
-
-DOUBTFUL_MAX = 200_000
-"""Most doubtful records of a task: their identifiers must fit into a message."""
-
-
-class BadRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record, or a key of a reduce, that was left out. Long texts are cut.
-
-    ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
-    unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
-    long; only the user's own programs open it.
-    """
-
-    where: str
-    record: str
-    error: str
-    call: bytes = b""
-
-
-class Suspect(msgspec.Struct, frozen=True, array_like=True):
-    """The record ("map") or key ("reduce") of a task at which an attempt failed.
-
-    ``position`` is the same in every attempt at the task: the number of the line or item, or the
-    key's hash. ``cause`` is a word for the error; "" if the error can pass, such as a lost
-    connection. ``sure``: a second failure is not needed as proof.
-    """
-
-    phase: str
-    position: int
-    bad: BadRecord
-    cause: str = ""
-    sure: bool = False
-
-
-def furthest(*suspects: Suspect) -> Suspect:
-    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
-    are not bad, since a node got past them. Keys have no order, so the first one counts."""
-    keys = [suspect for suspect in suspects if suspect.phase != "map"]
-    return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)
-
-
-class Skipping(msgspec.Struct, frozen=True, array_like=True):
-    """For an attempt of a job in which bad records can be left out.
-
-    ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
-    earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
-    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other nodes could
-    run the task.
-    """
-
-    left: int = -1
-    known: tuple[Suspect, ...] = ()
-    confirmed: tuple[int, ...] = ()
-    has_other_nodes: bool = False
-
-
-class Tally(msgspec.Struct, frozen=True, array_like=True):
-    """The user-code results of an attempt, or of all attempts of a job whose outputs count.
-
-    ``counters`` are (name, count), sorted. ``skipped`` are the first records and keys that were
-    left out. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
-    functions, as "caller (file:line);callee (file:line)".
-    """
-
-    counters: tuple[tuple[str, int], ...] = ()
-    records_skipped: int = 0
-    keys_skipped: int = 0
-    skipped: tuple[BadRecord, ...] = ()
-    stacks: tuple[tuple[str, float], ...] = ()
-
-
-# ----------------------------------------------------------------------
-# Functions, results and printed lines.
+BOUNDS_BYTES_MAX = 32 << 10
+"""Limit for the pickled keys that cut ranges. Every map task's order contains them, so there are
+fewer if keys are large."""
 
 
 class Functions(msgspec.Struct, frozen=True, array_like=True):
@@ -396,22 +78,6 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     text: str
     is_output: bool  # on standard output
     raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
-
-
-# ----------------------------------------------------------------------
-# Attempts.
-
-
-HEAVY_S = 0.001
-"""A record that takes less than this on average is not heavy."""
-
-SAMPLE_SPLITS_MAX = 64
-SAMPLE_RANGES_MAX = 4096
-"""Limits of a sample, which a node reads and maps for a client."""
-
-BOUNDS_BYTES_MAX = 32 << 10
-"""Limit for the pickled keys that cut ranges. Every map task's order contains them, so there are
-fewer if keys are large."""
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
@@ -481,9 +147,9 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
         rows = []
         for source in sources:
             node = source.node
-            if (found := known.get(id(node))) is None:
-                found = known[id(node)] = node, places.setdefault(node, len(places))
-            rows.append((found[1], source.name, source.offset, source.length_bytes))
+            if (entry := known.get(id(node))) is None:
+                entry = known[id(node)] = node, places.setdefault(node, len(places))
+            rows.append((entry[1], source.name, source.offset, source.length_bytes))
         prefix = rows[0][1][: rows[0][1].rfind("/") + 1] if rows else ""
         if not all(name.startswith(prefix) for _, name, _, _ in rows):
             prefix = ""
@@ -504,7 +170,8 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split and reduce it at once: the only task of a small job.
 
     If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many ``partitions``.
+    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many
+    ``partitions``.
     """
 
     split: Split
@@ -602,6 +269,8 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The part of the result that a reduce attempt has made."""
+
     part: OutputPart
     counts: Counts
     tally: Tally = Tally()
@@ -624,8 +293,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and so not
-    checked for such errors."""
+    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
+    so not checked for such errors."""
 
     failure: Failure
     retry: bool
@@ -640,6 +309,8 @@ Outcome = MapOutput | ReduceOutput | Checked | Sampled | Failed
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of a running attempt."""
+
     attempt: AttemptId
     records: int
     bytes_in: int

@@ -33,9 +33,9 @@ from typing import Any
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.ownership import is_own
 from map_reduce.pickling.process_state import HERE
+from map_reduce.util.descriptors import allow_open_files
 from map_reduce.util.environment import import_path
 from map_reduce.util.lazy import Late
-from map_reduce.util.machine import allow_open_files
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 

@@ -11,7 +11,7 @@ from itertools import chain, count, islice
 import msgspec
 
 from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.messages.work import TextFormat
+from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.csv_dialect import (
     BYTE_ORDER_MARK,
     END_SENTINEL,

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from map_reduce.errors import InputUnreadableError, shortened
-from map_reduce.messages.work import Rows
+from map_reduce.messages.splits import Rows
 from map_reduce.readers.csv_dialect import csv_reader
 
 SEPARATORS = ",;\t|"

@@ -11,7 +11,7 @@ import re
 import msgspec
 
 from map_reduce.errors import InputEncodingError
-from map_reduce.messages.work import TextFormat
+from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.line_endings import WIDE_ENCODINGS, line_ends
 
 LOOK_BYTES = 1 << 18

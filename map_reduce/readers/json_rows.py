@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable, bad_record
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 

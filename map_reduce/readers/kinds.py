@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce.errors import ClusterError
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.encoding_detection import look
 from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable

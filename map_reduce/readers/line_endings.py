@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from map_reduce.errors import InputEncodingError
-from map_reduce.messages.work import TextFormat
+from map_reduce.messages.splits import TextFormat
 from map_reduce.util.native import count_line_ends
 
 WIDE_ENCODINGS = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}

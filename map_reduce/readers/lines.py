@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputEncodingError, InputError, InputUnreadableError, shortened
-from map_reduce.messages.work import TextFormat
+from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.encoding_detection import encoding_advice
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.util.native import lines_of, split_lines

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.errors import InputEncodingError
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.line_endings import has_unambiguous_line_end
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable, decode_leniently, readable_text
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from map_reduce.messages.work import Rows, TextFormat
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.line_endings import LineEnds
 from map_reduce.readers.lines import Lines, PieceAt
 

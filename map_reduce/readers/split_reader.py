@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 import msgspec
 
 from map_reduce.errors import InputChangedError, InputUnreadableError
-from map_reduce.messages.work import FileText, FileTexts, TextFormat
+from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.encoding_detection import LOOK_BYTES
 from map_reduce.readers.kinds import begin, kind_of
 from map_reduce.readers.line_endings import LineEnds, line_ends

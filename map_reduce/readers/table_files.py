@@ -24,7 +24,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.readers.partition_columns import parse_partition_columns
 from map_reduce.readers.pyarrow_import import import_pyarrow
 from map_reduce.readers.storage.compression import packing_of

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable
 from map_reduce.readers.partition_columns import parse_partition_columns

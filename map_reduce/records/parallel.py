@@ -19,13 +19,11 @@ from typing import Generic, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message
-from map_reduce.messages.blocks import (
-    Replica,
-)
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Replica
 from map_reduce.transport import Posted
+from map_reduce.transport.lanes import LaneCall, Lanes
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import LaneCall, Lanes
 
 P = TypeVar("P", Member, Replica)
 PER_PEER_MAX = 4

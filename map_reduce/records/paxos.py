@@ -80,7 +80,7 @@ import msgspec
 
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import Message, No
-from map_reduce.messages.blocks import (
+from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,
@@ -94,8 +94,6 @@ from map_reduce.messages.blocks import (
     RecordState,
     Replica,
 )
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.names import NamesByJob
 from map_reduce.records.quorums import is_quorum, may_become_quorum, members_of
 from map_reduce.records.record import Record
 from map_reduce.transport.effects import AskAll

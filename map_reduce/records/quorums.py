@@ -8,10 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from map_reduce.messages.blocks import (
-    Config,
-    Replica,
-)
+from map_reduce.messages.records import Config, Replica
 
 
 def is_quorum(agreeing: Collection[Replica], configs: Iterable[Config]) -> bool:

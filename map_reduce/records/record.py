@@ -16,11 +16,8 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.blocks import (
-    Config,
-    RecordState,
-)
 from map_reduce.messages.identifiers import Member, sha256
+from map_reduce.messages.records import Config, RecordState
 
 
 class Record(NamedTuple):

@@ -20,12 +20,8 @@ from typing import Protocol
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages import names
-from map_reduce.messages.blocks import (
-    Config,
-    RecordState,
-    Replica,
-)
 from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_PAUSE_S_MAX
 from map_reduce.records.paxos import FORGET_INTERVAL_S, Held
 from map_reduce.records.quorums import members_of, next_config
@@ -42,7 +38,7 @@ from map_reduce.records.steps import (
     SeeReplicas,
 )
 from map_reduce.records.tombstones import NAMES_MAX, Burials, forgettable
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import perform

@@ -27,12 +27,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from map_reduce.messages.blocks import (
-    Config,
-    RecordState,
-    Replica,
-)
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
 from map_reduce.records.health import odd
 from map_reduce.records.paxos import Held

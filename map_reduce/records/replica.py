@@ -16,13 +16,8 @@ import threading
 from collections.abc import Callable
 
 from map_reduce.messages import Message, No
-from map_reduce.messages.blocks import (
-    GetReplica,
-    ListRecords,
-    Replica,
-    ReplicaIs,
-)
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaIs
 from map_reduce.records.paxos import Acceptor, Held, Persist, ReplicaEffect, home_of
 from map_reduce.records.store import RecordStore
 from map_reduce.util.lazy import Log

@@ -36,7 +36,7 @@ from typing import Any, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message, names
-from map_reduce.messages.blocks import (
+from map_reduce.messages.records import (
     AcceptRecord,
     Config,
     GetRecord,
@@ -46,13 +46,12 @@ from map_reduce.messages.blocks import (
     Replica,
     ReplicaIs,
 )
-from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.records.lease import ValueChange
 from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure, Replies, Settled
 from map_reduce.records.record import Record
 from map_reduce.records.replica import OwnReplica
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.effects import AskAll, never_enough
 from map_reduce.transport.peers import Peers, perform

@@ -20,21 +20,17 @@ With a perfect failure detector, R1 to R7 hold after every step. With a real one
 times, R1 to R5 hold *eventually*: once faults stop and all verdicts are true, the ring becomes
 ideal (:func:`flaws`) within a bounded number of rounds.
 
-R6 and R7 are about steps, not states: ``simulation/ring/judge.py`` checks them.
+R6 and R7 are about steps, not states: the simulator's judge checks them.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import NamedTuple
 
-from map_reduce.errors import ClusterError
-from map_reduce.messages import GetPlace, Neighbours, Place
-from map_reduce.messages.identifiers import RING_BITS, Address, Member, between, distance
-from map_reduce.transport import Ask, Procedure
+from map_reduce.messages import Neighbours
+from map_reduce.messages.identifiers import RING_BITS, Member, between, distance
 
 RingStates = Mapping[Member, Neighbours]
 """What each live and joined member knows of its place."""
@@ -45,17 +41,17 @@ def ring_of(states: Collection[Neighbours]) -> RingStates:
 
 
 def without_live_successor(ring: RingStates) -> list[str]:
-    """R1."""
+    """Check R1: every member has a live successor."""
     return [
-        f"R1: no successor of {state.member} is live: {_named(state.successors)}"
+        f"R1: no successor of {state.member} is live: {_format_members(state.successors)}"
         for state in ring.values()
         if best_successor(ring, state) is None
     ]
 
 
 def disordered_lists(ring: RingStates) -> list[str]:
-    """R2."""
-    wrong = []
+    """Check R2: every successor list runs strictly clockwise."""
+    violations = []
     for state in ring.values():
         if state.successors == (state.member,):
             continue
@@ -63,13 +59,15 @@ def disordered_lists(ring: RingStates) -> list[str]:
         steps = pairwise(chain[1:])
         ordered = all(between(chain[0].identifier, a.identifier, b.identifier) for a, b in steps)
         if not ordered or any(m.identifier == chain[0].identifier for m in chain[1:]):
-            wrong.append(f"R2: the list of {state.member} is disordered: {_named(chain[1:])}")
-    return wrong
+            violations.append(
+                f"R2: the list of {state.member} is disordered: {_format_members(chain[1:])}"
+            )
+    return violations
 
 
 def rings(ring: RingStates) -> list[list[Member]]:
     """Every cycle of best successors."""
-    found: list[list[Member]] = []
+    cycles: list[list[Member]] = []
     seen: dict[Member, int] = {}
     for number, start in enumerate(ring):
         path: list[Member] = []
@@ -79,19 +77,21 @@ def rings(ring: RingStates) -> list[list[Member]]:
             path.append(at)
             at = best_successor(ring, ring[at])
         if at is not None and seen[at] == number:
-            found.append(path[path.index(at) :])
-    return found
+            cycles.append(path[path.index(at) :])
+    return cycles
 
 
 def not_one_ring(ring: RingStates) -> list[str]:
-    """R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
+    """Check R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
     if not ring:
         return []
     cycles = rings(ring)
     if len(cycles) != 1:
-        return [f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_named, cycles))]
+        return [
+            f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_format_members, cycles))
+        ]
     if (windings := _windings(cycles[0])) != 1:
-        return [f"R3: the ring goes round {windings} times: {_named(cycles[0])}"]
+        return [f"R3: the ring goes round {windings} times: {_format_members(cycles[0])}"]
     return []
 
 
@@ -104,11 +104,11 @@ def _windings(cycle: Sequence[Member]) -> int:
 
 
 def principals(
-    ring: RingStates, on_their_way: Iterable[tuple[Member, Sequence[Member]]] = ()
+    ring: RingStates, in_flight: Iterable[tuple[Member, Sequence[Member]]] = ()
 ) -> frozenset[Member]:
     """Members that no adjacent pair of any member's [self] + list skips.
 
-    ``on_their_way``: lists in answers that have not arrived yet, each with its receiver. Such a
+    ``in_flight``: lists in answers that have not arrived yet, each with its receiver. Such a
     list can bring back a pair that its sender has already replaced.
 
     A member that is alone has the pair (self, self) and skips all others, so a joiner that is not
@@ -120,7 +120,7 @@ def principals(
     # Each pair skips a run of ``ordered``; ``changes`` counts the runs that begin and end there.
     changes = [0] * (len(ordered) + 1)
     lists = [(state.member, state.successors) for state in ring.values()]
-    for owner, chain in (*lists, *on_their_way):
+    for owner, chain in (*lists, *in_flight):
         # A pair with an earlier incarnation skips the member at its place, except at a list's end.
         named = [m for m in chain[:-1] if places.get(m.identifier, m) == m]
         named += chain[-1:]
@@ -147,15 +147,16 @@ def flaws(ring: RingStates, successors_max: int) -> list[str]:
     clockwise = sorted(ring, key=lambda m: m.identifier)
     length = min(successors_max, len(clockwise) - 1)
     twice = clockwise + clockwise[:length]
-    wrong = []
+    violations = []
     for i, member in enumerate(clockwise):
         ideal = tuple(twice[i + 1 : i + 1 + length]) or (member,)
         state = ring[member]
         if state.successors != ideal:
-            wrong.append(f"{member} has successors {_named(state.successors)}, not {_named(ideal)}")
+            actual = _format_members(state.successors)
+            violations.append(f"{member} has successors {actual}, not {_format_members(ideal)}")
         if state.predecessor != (expected := clockwise[i - 1]):
-            wrong.append(f"{member} has predecessor {state.predecessor}, not {expected}")
-    return wrong
+            violations.append(f"{member} has predecessor {state.predecessor}, not {expected}")
+    return violations
 
 
 def is_ideal(ring: RingStates, successors_max: int) -> bool:
@@ -167,96 +168,5 @@ def best_successor(ring: RingStates, state: Neighbours) -> Member | None:
     return next((member for member in state.successors if member in ring), None)
 
 
-def _named(members: Collection[Member]) -> str:
+def _format_members(members: Collection[Member]) -> str:
     return " ".join(map(str, members)) or "nobody"
-
-
-# ----------------------------------------------------------------------
-# Every node that can be reached, and what each knows of its place, even in a broken ring.
-#
-# A survey (``lookup.py``) goes round one ring and trusts it. The census asks every node that any
-# answer names, in a list, as predecessor or as contact, until no new name comes up. So it also
-# finds both of two separate rings, members that no other member points at, and members that are cut
-# off. It changes nothing and trusts no single answer: the invariants are checked on all answers.
-
-
-ASKS_MAX = 10_000
-"""Nodes asked in one census."""
-
-MEMBER = "member"
-"""The standing of a node that is in the ring."""
-
-
-class Silent(NamedTuple):
-    """A member that others point at, and that did not answer as this incarnation."""
-
-    member: Member
-    why: str
-
-
-class Census(NamedTuple):
-    """The answers of all nodes.
-
-    Attributes:
-        places: in ring order.
-        silent: members in lists or predecessors that did not answer; contacts do not count.
-    """
-
-    places: tuple[Place, ...]
-    silent: tuple[Silent, ...]
-
-    def ring(self) -> RingStates:
-        """The members' states, for the invariants. Members that did not answer count as dead."""
-        return ring_of(
-            [
-                Neighbours(place.member, place.predecessor, place.successors)
-                for place in self.places
-                if place.standing == MEMBER
-            ]
-        )
-
-    def cut_off(self) -> tuple[Member, ...]:
-        """Members that own and serve nothing, because none of the members they know answers."""
-        return tuple(place.member for place in self.places if place.cut_off)
-
-
-def census(start: Sequence[Address]) -> Procedure[Census]:
-    """Ask every node that can be found from ``start``. A node that no other names is missed."""
-    places: dict[Address, Place] = {}
-    failures: dict[Address, str] = {}
-    waiting = deque(dict.fromkeys(start))
-    seen = set(waiting)
-    while waiting and len(places) + len(failures) < ASKS_MAX:
-        address = waiting.popleft()
-        try:
-            reply = yield Ask(address, GetPlace())
-        except ClusterError as error:
-            failures[address] = str(error).removeprefix(f"{address}: ")
-            continue
-        if not isinstance(reply, Place):
-            failures[address] = f"{address} answered {type(reply).__name__}"
-            continue
-        places[reply.member.address] = reply  # not ``address``, which can be an alias
-        seen.add(reply.member.address)
-        named = [*(member.address for member in _counted_on(reply)), *reply.contacts]
-        news = [each for each in dict.fromkeys(named) if each not in seen]
-        seen.update(news)
-        waiting.extend(news)
-    found = tuple(sorted(places.values(), key=lambda place: place.member.identifier))
-    return Census(found, _silent(found, failures))
-
-
-def _counted_on(place: Place) -> tuple[Member, ...]:
-    if place.standing != MEMBER:
-        return ()
-    return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
-
-
-def _silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[Silent, ...]:
-    answered = {place.member for place in places}
-    named = dict.fromkeys(member for place in places for member in _counted_on(place))
-    return tuple(
-        Silent(member, failures.get(member.address, "it has been restarted since"))
-        for member in sorted(named, key=lambda member: member.identifier)
-        if member not in answered
-    )

@@ -1,4 +1,4 @@
-"""One member of the ring: what it knows of its place, how it answers, and what it does.
+"""The Chord protocol of one member of the ring.
 
 Handlers (:class:`RingState`) answer at once from local state: they never wait and never ask other
 members. :class:`RingMember` has the member's own actions.
@@ -6,7 +6,7 @@ members. :class:`RingMember` has the member's own actions.
 Chord as first published can lose its ring (Zave, "Reasoning about identifier spaces: how to make
 Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its own names:
 
-- **join**: find the place, take the predecessor's list (``lookup.py``);
+- **join**: find the place, take the predecessor's list (``join.py``);
 - **stabilize**: ask the successor for its predecessor and list, and take over the list. If that
   predecessor is nearer, ask it too and make it the successor (**adopt**). Notify the successor;
 - **rectify** (on notify): make the notifier the predecessor if it is nearer than the current one,
@@ -15,11 +15,11 @@ Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its o
 
 Four rules keep the ring whole; without any one of them, the simulator finds a failure:
 
-1. a list is truncated before its owner, never padded (:func:`truncated`);
+1. a list is truncated before its owner, never padded (``successors.py``);
 2. a member is adopted only if it just answered itself, as the incarnation that was asked;
 3. one operation at a time changes the list; while it runs, GetNeighbours is answered with ``Busy``,
    because an unfinished list must not be copied;
-4. only dead members are dropped (``view.py``), and only from the head.
+4. only dead members are dropped (``detector.py``), and only from the head.
 
 Real clusters begin with one node and sometimes judge wrongly, so this differs from Zave's protocol:
 
@@ -44,13 +44,13 @@ One exception keeps small rings usable. If all but at most one member of the las
 lives after all, :meth:`RingMember.reunite` merges the two rings. So either of two nodes continues
 without the other.
 
-**Keeping in touch.** One round of :meth:`InTouch.probe`, besides stabilize's requests to the
-successor::
+**Failure detection.** One round of :meth:`PeerMaintenance.probe`, besides stabilize's requests to
+the successor::
 
     ping      the predecessor; suspects of other members; while the successor is suspected, the
               next ones of the list, so that all deaths of a mass failure are found together
     gossip    with one member of the view in turn, with more while there is fresh news (``view.py``)
-    inquire   ask the members behind each suspect when they last heard from it (``view.py``)
+    inquire   ask the members behind each suspect when they last heard from it (``detector.py``)
 
 All members ask the same witnesses about one suspect. So only a few ping it, and they soon have
 evidence. They are asked as long as the suspicion lasts.
@@ -88,7 +88,6 @@ from map_reduce.messages import (
     Sighting,
 )
 from map_reduce.messages.identifiers import (
-    RING_BITS,
     RING_SIZE,
     Address,
     Identifier,
@@ -98,8 +97,13 @@ from map_reduce.messages.identifiers import (
     in_arc,
 )
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
-from map_reduce.ring.lookup import find_place, lookup
-from map_reduce.ring.view import MEMBERS_MAX, Detector, MembershipView
+from map_reduce.ring.acquaintances import Acquaintances
+from map_reduce.ring.detector import Detector
+from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.join import find_place
+from map_reduce.ring.lookup import lookup
+from map_reduce.ring.successors import goes_round, truncated
+from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.transport import Ask, Procedure, T, translated
 
 ASKED_ABOUT_MAX = 8
@@ -118,6 +122,33 @@ CLOSEST_MAX = 16
 """Members in a route that leads on: as many as a list has. With four, if half of the ring is dead,
 one lookup in thirty finds no path."""
 
+PROBES_MAX = 3
+"""Successors that one round pings, at most; the same for suspects of others."""
+
+PARTNERS_MAX = 3
+"""Members that one round gossips with while there is fresh news."""
+
+WITNESSES = 3
+"""Members that one round asks about one suspect (SWIM's k)."""
+
+SUSPECTS_MAX = 8
+"""Suspects that one round asks about."""
+
+INQUIRIES_MAX = 6
+"""Members that one round asks about suspects, in total."""
+
+_NAMES_ITSELF = (Pong, Neighbours)
+"""Answers that name the member that gave them."""
+
+LAST_RESORTS_MAX = 64
+"""Members that are asked if the whole list is dead."""
+
+REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
+"""Between two looks for another ring. Nodes that start together can begin several rings, so the
+first looks follow one another quickly."""
+
+REUNITE_GROWTH = 1.5
+
 
 class Standing(Enum):
     """The stage of life of an incarnation."""
@@ -128,7 +159,10 @@ class Standing(Enum):
 
 
 class RingState:
-    """One incarnation's knowledge of the ring. See :class:`RingMember`."""
+    """One incarnation's knowledge of the ring, and its answers to requests.
+
+    :class:`RingMember` documents the arguments.
+    """
 
     def __init__(
         self,
@@ -165,8 +199,6 @@ class RingState:
         self.on_death: Callable[[Member], None] = lambda member: None
         """Called when the detector has declared a member dead."""
 
-    # -------------------------------------------------------------- what the member knows
-
     @property
     def joined(self) -> bool:
         """Whether this member is in the ring, or was until it was cut off."""
@@ -193,7 +225,7 @@ class RingState:
         return in_arc(self.predecessor.identifier, identifier, self.me.identifier)
 
     @property
-    def _view_reaches_far(self) -> bool:
+    def _view_is_complete(self) -> bool:
         """Whether the view holds the whole ring, estimated from the density of the nearest members,
         or is full. A view that is still filling has gaps."""
         living = self.acquaintances.view()
@@ -224,8 +256,6 @@ class RingState:
         known = [member.address for member in (*self.successors, *self.acquaintances.view())]
         return tuple(dict.fromkeys([*known, *self.acquaintances.remembered()]))
 
-    # -------------------------------------------------------------- news of other members
-
     def heard_from(self, member: Member) -> None:
         """Note a request or reply of any kind from this incarnation of the member."""
         if member == self.me:
@@ -238,9 +268,9 @@ class RingState:
         self._failed_this_round.add(member)
         self.detector.failed(member, refused=isinstance(error, NotListening))
         if self.believed_dead(member):
-            self._bury(member)
+            self._mark_gone(member)
 
-    def _bury(self, member: Member) -> None:
+    def _mark_gone(self, member: Member) -> None:
         """Record in the view that the member is dead or has left."""
         since_s = self.detector.silent_since_s(member)
         self.acquaintances.members.gone(
@@ -254,11 +284,13 @@ class RingState:
         """Take over sightings, except that a member lives if this one knows that it has ended. A
         member whose death is refuted gets its full patience again."""
         ended = self.detector.ended
-        believed = [told for told in sightings if told.gone or not ended(told.member)]
+        believed = [
+            sighting for sighting in sightings if sighting.gone or not ended(sighting.member)
+        ]
         if len(believed) < len(sightings):
-            for told in sightings:
-                if not told.gone and ended(told.member):
-                    self._bury(told.member)
+            for sighting in sightings:
+                if not sighting.gone and ended(sighting.member):
+                    self._mark_gone(sighting.member)
         for member in self.acquaintances.members.merge(
             believed, self._now_s(), self.detector.heard_s, news=news
         ):
@@ -266,8 +298,6 @@ class RingState:
                 self.detector.missed()
             else:
                 self.detector.refuted(member)
-
-    # -------------------------------------------------------------- answers
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
         """The immediate answer to a message of the ring; None for any other message."""
@@ -277,15 +307,15 @@ class RingState:
             case Ping():
                 return Pong(self.me)
             case Gossip():
-                return self._gossip_back(message, sender)
+                return self._answer_gossip(message, sender)
             case Notify(member):
                 return self._rectify(member)
             case FindSuccessor(target):
                 return self._refusal() or self._route(Identifier(int.from_bytes(target, "big")))
             case HeardOf(members):
-                return self._tell_of(members)
+                return self._answer_inquiry(members)
             case Leaving():
-                return self._part_from(message)
+                return self._handle_leaving(message)
             case GetPlace():
                 return self._place()
             case _:
@@ -349,15 +379,15 @@ class RingState:
             self.predecessor = notifier
         return Done()
 
-    def _part_from(self, message: Leaving) -> Message:
+    def _handle_leaving(self, message: Leaving) -> Message:
         """Treat the leaving member as dead; stabilize then drops it."""
         self.detector.left(message.member)
-        self._bury(message.member)
+        self._mark_gone(message.member)
         named = (*message.successors, *([message.predecessor] if message.predecessor else []))
         self._learn(named)
         return Done()
 
-    def _tell_of(self, members: Iterable[Member]) -> Accounts:
+    def _answer_inquiry(self, members: Iterable[Member]) -> Accounts:
         """What this member itself has heard from ``members``. It will ping them, too, unless it is
         in no ring: then it can report only its own earlier incarnations."""
         accounts = []
@@ -374,7 +404,7 @@ class RingState:
                 self._asked_about[member] = None
         return Accounts(tuple(accounts))
 
-    def _gossip_back(self, message: Gossip, asker: Member | None) -> Gossiped:
+    def _answer_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
         """Take over the asker's news, and return what the asker does not know. See ``view.py``."""
         now_s = self._now_s()
         members = self.acquaintances.members
@@ -398,7 +428,7 @@ class RingState:
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
             return Route(True, (self.me, *listed[: self._successors_max]))
         seen: list[Member] = []
-        if self._view_reaches_far:
+        if self._view_is_complete:
             seen = self.detector.living(self.acquaintances.members.around(target))
         places = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
         known = [member for _, member in places]
@@ -420,170 +450,13 @@ class RingState:
         self.acquaintances.learn(self.detector.living(members))
 
 
-# ----------------------------------------------------------------------
-# The finger table: shortcuts across large rings (Stoica et al., SIGCOMM 2001, section 4.3).
-#
-# Finger i of a member n is the owner of n + 2**i, for i from 0 to 159. With N members, only about
-# log2 N of these owners differ. So a round of repair looks up the first start behind the successor
-# list, learns its owner, and continues with the first start behind that owner. A whole round costs
-# about log2(N / list length) lookups, and none if the list goes round the whole ring.
-#
-# Fingers only make lookups shorter; a wrong one costs a detour.
-
-
-class Fingers:
-    """The distinct fingers of one member, and the start to look up next."""
-
-    def __init__(self, me: Member) -> None:
-        self._here = me.identifier
-        self._owners: dict[int, Member] = {}  # by the lowest exponent with this owner
-        self._reached = 0  # how far, clockwise from here, this round has looked
-
-    def members(self) -> tuple[Member, ...]:
-        return tuple(self._owners.values())
-
-    def next_start(self, covered: Identifier) -> Identifier | None:
-        """The next start to look up, or None at the end of a round.
-
-        ``covered`` is the last member of the successor list: starts up to it need no finger.
-        """
-        behind_list = distance(self._here, covered)
-        self._reached = max(self._reached, behind_list)
-        for exponent in [i for i in self._owners if i < behind_list.bit_length()]:
-            del self._owners[exponent]
-        exponent = self._reached.bit_length()
-        # 2**(bit_length) is the first power of two above reached; reached itself is covered.
-        if self._reached == 0 or exponent >= RING_BITS:
-            self._reached = 0
-            return None
-        return Identifier((self._here + (1 << exponent)) % RING_SIZE)
-
-    def found(self, start: Identifier, owner: Member) -> None:
-        """Note the owner of a start that :meth:`next_start` returned."""
-        exponent = distance(self._here, start).bit_length() - 1
-        self._owners[exponent] = owner
-        reached = distance(self._here, owner.identifier)
-        if reached < (1 << exponent):  # the owner is this member or behind it: round complete
-            self._owners = {i: finger for i, finger in self._owners.items() if i < exponent}
-            self._reached = RING_SIZE - 1
-            return
-        for skipped in range(exponent + 1, min(reached.bit_length(), RING_BITS)):
-            self._owners.pop(skipped, None)
-        self._reached = reached
-
-    def skip(self, start: Identifier) -> None:
-        """Continue with the next start, since the lookup of this one failed."""
-        self._reached = max(self._reached, distance(self._here, start))
-
-    def clear(self) -> None:
-        self._owners.clear()
-
-    def forget(self, member: Member) -> None:
-        self._owners = {i: owner for i, owner in self._owners.items() if owner != member}
-
-
-# ----------------------------------------------------------------------
-# Members worth asking that are not in the successor list.
-#
-# Two memories heal failures that the list alone cannot:
-#
-# - the **view** (``view.py``): the known members of the ring. Stabilize adopts the nearest live one
-#   between itself and its successor, which undoes every wrong drop;
-# - the **remembered**: a few addresses of dropped members, and the seeds. Asking them regularly
-#   reunites two halves of the ring after a partition.
-#
-# Nothing in here is trusted: a member is adopted only once it has answered itself.
-
-
-REMEMBERED_MAX = 8
-"""Remembered dropped members, at most; the same for seeds."""
-
-GOLDEN = 0.6180339887498949
-"""Steps of this part of a list soon come near every place in it, and repeat none for long."""
-
-
-class Acquaintances:
-    """The view of one member, and the addresses that it remembers."""
-
-    def __init__(self, me: Member, members_max: int = MEMBERS_MAX) -> None:
-        self._me = me
-        self.members = MembershipView(me, members_max)
-        self._dropped: dict[Address, None] = {}
-        self._seeds: dict[Address, None] = {}
-        self._turn = 0
-        self._step = me.identifier & 0xFFFF  # each member visits the others in a different order
-
-    def view(self) -> tuple[Member, ...]:
-        """The members of the view, nearest clockwise first."""
-        return self.members.living()
-
-    def learn(self, members: Iterable[Member]) -> None:
-        """Note members that another member named; the latest incarnation of an address stays."""
-        self.members.learn(members)
-
-    def forget(self, member: Member) -> None:
-        self.members.forget(member)
-
-    def next_partner(self) -> Member | None:
-        """The next member of the view to gossip with, in an order that looks random."""
-        if not (living := self.members.living()):
-            return None
-        self._step += 1
-        return living[int(self._step * GOLDEN * len(living)) % len(living)]
-
-    def remember_dropped(self, member: Member) -> None:
-        _bounded(self._dropped, member.address)
-
-    def remember_seeds(self, seeds: Iterable[Address]) -> None:
-        for seed in seeds:
-            if seed != self._me.address:
-                _bounded(self._seeds, seed)
-
-    def remembered(self) -> tuple[Address, ...]:
-        return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
-
-    def next_remembered(self) -> Address | None:
-        if not (remembered := self.remembered()):
-            return None
-        self._turn += 1
-        return remembered[self._turn % len(remembered)]
-
-
-def _bounded(addresses: dict[Address, None], address: Address) -> None:
-    addresses.pop(address, None)
-    addresses[address] = None
-    if len(addresses) > REMEMBERED_MAX:
-        del addresses[next(iter(addresses))]
-
-
-# ------------------------------------------------------------------ its actions
-
-
-PROBES_MAX = 3
-"""Successors that one round pings, at most; the same for suspects of others."""
-
-PARTNERS_MAX = 3
-"""Members that one round gossips with while there is fresh news."""
-
-WITNESSES = 3
-"""Members that one round asks about one suspect (SWIM's k)."""
-
-SUSPECTS_MAX = 8
-"""Suspects that one round asks about."""
-
-INQUIRIES_MAX = 6
-"""Members that one round asks about suspects, in total."""
-
-_NAMES_ITSELF = (Pong, Neighbours)
-"""Answers that name the member that gave them."""
-
-
 class InTouch(RingState):
-    """A member's own requests, except those that keep its place. See :class:`RingMember`."""
+    """Adds the requests that detect failures: pings, gossip, and inquiries about suspects."""
 
-    _suspect_turn = 0
+    _suspect_rotation = 0
 
     def probe(self) -> Procedure[None]:
+        """Run one round of failure detection."""
         if not self.joined:
             return
         asked_about = list(self._asked_about)[:PROBES_MAX]
@@ -606,9 +479,9 @@ class InTouch(RingState):
 
     def _gossip(self) -> Procedure[None]:
         members = self.acquaintances.members
-        for turn in range(PARTNERS_MAX):
+        for index in range(PARTNERS_MAX):
             partner = self.acquaintances.next_partner()
-            if partner is None or (turn and not members.has_fresh_news):
+            if partner is None or (index and not members.has_fresh_news):
                 return
             if partner in self._failed_this_round:
                 continue
@@ -624,11 +497,11 @@ class InTouch(RingState):
         suspects = [member for member in self.detector.doubted() if not self.believed_dead(member)]
         if not suspects:
             return
-        self._suspect_turn += 1
-        turn = self._suspect_turn % len(suspects)
-        at_sides = (*self.successors[:1], self.predecessor)
+        self._suspect_rotation += 1
+        index = self._suspect_rotation % len(suspects)
+        neighbours = (*self.successors[:1], self.predecessor)
         suspects = sorted(
-            suspects[turn:] + suspects[:turn], key=lambda member: member not in at_sides
+            suspects[index:] + suspects[:index], key=lambda member: member not in neighbours
         )
         questions: dict[Member, list[Member]] = {}
         for suspect in suspects[:SUSPECTS_MAX]:
@@ -648,13 +521,11 @@ class InTouch(RingState):
         able = (m for m in behind if m != suspect and not self.suspects(m))
         return list(islice(able, WITNESSES))
 
-    # -------------------------------------------------------------- asking
-
-    def _noting(self, procedure: Procedure[T]) -> Procedure[T]:
+    def _track_contacts(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run the procedure, answer its requests to this member, and note which peers answered."""
-        return translated(procedure, self._noted)
+        return translated(procedure, self._ask_and_track)
 
-    def _noted(self, ask: Ask) -> Procedure[Message]:
+    def _ask_and_track(self, ask: Ask) -> Procedure[Message]:
         own = self.handle(ask.message) if ask.address == self.me.address else None
         try:
             reply = own if own is not None else (yield ask)
@@ -678,11 +549,11 @@ class InTouch(RingState):
         answered = reply.member if isinstance(reply, _NAMES_ITSELF) else peer
         self.heard_from(answered)
         if answered != peer:
-            self._bury(peer)
+            self._mark_gone(peer)
             return None  # another incarnation: the detector knows that this one has ended
         return reply
 
-    def _ask_place(self, peer: Member) -> Procedure[Neighbours | None]:
+    def _ask_neighbours(self, peer: Member) -> Procedure[Neighbours | None]:
         """The peer's neighbours, or None if it is busy, silent or in no ring."""
         reply = yield from self._ask(peer, GetNeighbours())
         if not isinstance(reply, Neighbours):
@@ -697,7 +568,7 @@ class InTouch(RingState):
             self._learn([reply.predecessor])
         return reply
 
-    def _tell(self, peer: Member, message: Message) -> Procedure[None]:
+    def _send(self, peer: Member, message: Message) -> Procedure[None]:
         yield from self._ask(peer, message)
 
     def _ping(self, peer: Member) -> Procedure[bool]:
@@ -705,19 +576,6 @@ class InTouch(RingState):
             return False
         reply = yield from self._ask(peer, Ping())
         return reply is not None
-
-
-# ------------------------------------------------------------------ the member
-
-
-LAST_RESORTS_MAX = 64
-"""Members that are asked if the whole list is dead."""
-
-REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
-"""Between two looks for another ring. Nodes that start together can begin several rings, so the
-first looks follow one another quickly."""
-
-REUNITE_GROWTH = 1.5
 
 
 class RingMember(InTouch):
@@ -730,22 +588,20 @@ class RingMember(InTouch):
         me: address and incarnation; a new incarnation is a new object.
         now_s: monotonic seconds, for the detector.
         successors_max: length of the successor list.
-        dead_after_s: refused connections after which a member may be called dead (``view.py``).
+        dead_after_s: refused connections after which a member may be called dead.
         silence_s: silence after which a member may be called dead.
-        pause_s_max: a longer gap between signs that this process runs is a pause (``view.py``);
+        pause_s_max: a longer gap between signs that this process runs is a pause (``detector.py``);
             more than the interval of ticks plus one request timeout.
         view_max: members in the view (``view.py``).
         detector: replaces the usual one.
     """
 
     _stabilized_place: tuple[Member | None, tuple[Member, ...]] = (None, ())
-    _reconnect_turn = 0
+    _reconnect_rotation = 0
     _reunite_s = REUNITE_S_MIN
     _next_reunion_s: float | None = None
     settled = False
     """Whether the last stabilize changed nothing since the one before it."""
-
-    # -------------------------------------------------------------- becoming a member
 
     def create(self) -> None:
         """Begin a new ring. Only an operator does this; it is never a recovery from an error."""
@@ -776,14 +632,12 @@ class RingMember(InTouch):
         cannot be told finds this member dead later."""
         if not self.joined:
             return
-        farewell = Leaving(self.me, self.predecessor, self.successors)
+        leaving = Leaving(self.me, self.predecessor, self.successors)
         self.standing = Standing.LEFT
         sides = [self.predecessor, *self.successors[:1]]
         for peer in dict.fromkeys(side for side in sides if side not in (None, self.me)):
             assert peer is not None
-            yield from self._tell(peer, farewell)
-
-    # -------------------------------------------------------------- keeping its place
+            yield from self._send(peer, leaving)
 
     def maintain(self) -> Procedure[None]:
         """Run one round. After an error the next round does what is left."""
@@ -807,7 +661,7 @@ class RingMember(InTouch):
             return
         self._failed_this_round.clear()
         for dead in self.detector.tick():
-            self._bury(dead)
+            self._mark_gone(dead)
             self.on_death(dead)
         self._stabilizing = True
         try:
@@ -829,7 +683,9 @@ class RingMember(InTouch):
         candidate = self._candidate()
         if candidate is not None and (yield from self._adopt(candidate)):
             return
-        view = self._neighbours() if self.alone else (yield from self._ask_place(self.successor))
+        view = (
+            self._neighbours() if self.alone else (yield from self._ask_neighbours(self.successor))
+        )
         if view is None:
             if self.believed_dead(self.successor):
                 yield from self._drop_successor()
@@ -843,7 +699,7 @@ class RingMember(InTouch):
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
         """Make the member the successor if it answers; return whether it did."""
-        view = yield from self._ask_place(nearer)
+        view = yield from self._ask_neighbours(nearer)
         if view is None:
             return False
         self._follow(view)
@@ -896,15 +752,15 @@ class RingMember(InTouch):
 
     def _reconnect(self) -> Procedure[None]:
         """While cut off, ask for a member that answers, to make it a candidate."""
-        view = yield from self._ask_place(self.successor)
+        view = yield from self._ask_neighbours(self.successor)
         if view is not None:
             self._follow(view)
             yield from self._notify_successor()
             return
         others = self._whole_ring or self.successors
-        self._reconnect_turn = (self._reconnect_turn + 1) % len(others)
-        yield from self._meet(others[self._reconnect_turn])
-        yield from self._seek_remembered()
+        self._reconnect_rotation = (self._reconnect_rotation + 1) % len(others)
+        yield from self._ping_candidate(others[self._reconnect_rotation])
+        yield from self._ask_remembered()
 
     def _last_resorts(self) -> list[Member]:
         """The members to ask if the whole list is dead, nearest clockwise first."""
@@ -923,17 +779,15 @@ class RingMember(InTouch):
 
     def _notify_successor(self) -> Procedure[None]:
         if not self.alone:
-            yield from self._tell(self.successor, Notify(self.me))
+            yield from self._send(self.successor, Notify(self.me))
         elif self.predecessor is not None and self.believed_dead(self.predecessor):
             self.predecessor = self.me  # a joiner died before it became the successor
-
-    # -------------------------------------------------------------- fingers and other rings
 
     def fix_finger(self) -> Procedure[None]:
         """Look up one finger, or none if the view holds the whole ring."""
         if not self.joined or self.alone or len(self.successors) < self._successors_max:
             return
-        if self._view_reaches_far and not self.acquaintances.members.is_full:
+        if self._view_is_complete and not self.acquaintances.members.is_full:
             self.fingers.clear()
             return
         start = self.fingers.next_start(self.successors[-1].identifier)
@@ -950,9 +804,9 @@ class RingMember(InTouch):
         """Look up this member from one remembered address. If another ring answers, this member's
         successor there becomes a candidate, and the two rings become one."""
         if self.joined:
-            yield from self._seek_remembered()
+            yield from self._ask_remembered()
 
-    def _seek_remembered(self) -> Procedure[None]:
+    def _ask_remembered(self) -> Procedure[None]:
         address = self.acquaintances.next_remembered()
         if address is None:
             return
@@ -964,9 +818,9 @@ class RingMember(InTouch):
         if isinstance(pong, Pong):  # pong.member was perhaps dropped by mistake
             self.heard_from(pong.member)
             self._learn([pong.member])
-        yield from self._meet(members[0])
+        yield from self._ping_candidate(members[0])
 
-    def _meet(self, member: Member) -> Procedure[None]:
+    def _ping_candidate(self, member: Member) -> Procedure[None]:
         """Make the member a candidate if it answers, even if it was believed dead."""
         if (yield from self._ping(member)):
             self._learn([member])
@@ -979,51 +833,4 @@ class RingMember(InTouch):
         """
         if self.owns(target):
             return self._route(target).members
-        return (yield from self._noting(lookup(target, [self.me])))
-
-
-# ----------------------------------------------------------------------
-# The successor list: the next members clockwise, nearest first.
-#
-# A member is cut off only if its whole list dies before it was refreshed, so the list lets the ring
-# survive mass failures. Zave's proof (arXiv 1610.01140) keeps lists at a fixed length by padding,
-# which needs length + 1 members from the start. Ours are *truncated*: a list ends before it would
-# reach its owner again, so a ring of three has lists of two, and one member can begin a ring::
-#
-#     ring of a b c d, length_max 16          ring of a … z, length_max 3
-#     a: b c d                                a: b c d
-#
-# A list is never longer than ``length_max``, is in strict clockwise order, and names its owner only
-# if the owner is alone: then it is ``(owner,)``.
-
-
-def truncated(
-    owner: Member, head: Member, rest: Iterable[Member], length_max: int
-) -> tuple[Member, ...]:
-    """``head``, then the part of ``rest`` that is in order and does not reach ``owner``.
-
-    ``rest`` is usually the list of ``head``. Members after the first one that is out of order are
-    left out: the head sends a better list once it has one.
-    """
-    chain = [head]
-    last = head.identifier
-    end = owner.identifier
-    for member in rest:
-        identifier = member.identifier
-        if len(chain) == length_max or identifier == end or not between(end, last, identifier):
-            break
-        chain.append(member)
-        last = identifier
-    return tuple(chain)
-
-
-def goes_round(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
-    """Whether ``head`` and ``rest`` lead back to the owner in order, and so name the whole ring."""
-    last = head.identifier
-    for member in rest:
-        if member.identifier == owner.identifier:
-            return True
-        if not between(owner.identifier, last, member.identifier):
-            return False
-        last = member.identifier
-    return False
+        return (yield from self._track_contacts(lookup(target, [self.me])))

@@ -1,4 +1,4 @@
-"""The membership view: the members that one member knows, and which of them are suspected or dead.
+"""The membership view: the members that one member knows, kept current by gossip.
 
 In rings of up to ``members_max`` (1024), every member knows nearly all others. So a lookup usually
 asks the owner at once, and only larger rings need fingers (Gupta, Liskov and Rodrigues, NSDI 2004:
@@ -29,336 +29,15 @@ do not bring them back. If one comes back all the same, the next request finds i
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-
-from map_reduce.messages import Account, Sighting
+from map_reduce.messages import Sighting
 from map_reduce.messages.identifiers import RING_BITS, Address, Identifier, Member, distance
-from map_reduce.messages.timeouts import (
-    CLEAN_ROUNDS,
-    CONFIRMATIONS,
-    FAILURES_MIN,
-    ILL_HEALTH_MAX,
-    ISOLATED_FACTOR,
-    PAUSE_S_MIN,
-    SILENCE_S_PER_LOG10,
-    SILENT_AFTER_S,
-    UNCONFIRMED_FACTOR,
-)
-
-# ----------------------------------------------------------------------
-# Decide which members are suspected and which are dead.
-#
-# Chord's proof equates a timeout with a death. A real timeout can be a lost packet, a broken
-# link, a long garbage collection, a stopped process, or a death, and nothing tells which. So
-# there are two verdicts:
-#
-# - **suspect**: the last request failed. Lookups avoid a suspect at once, which costs nothing.
-# - **dead**: only dead members leave successor lists. All of this must be true:
-#
-#   1. ``failures_min`` requests in a row failed;   2. no sign of life arrived, *by any path*, for
-# as long as :meth:`patience_s` says;   3. two other members cannot reach it either (one, in a
-# ring of three; none, in a ring of two);   4. this process itself was not stopped recently
-# (below).
-#
-# Any reply or request of the member, even "busy" or "no", is a sign of life and ends both
-# verdicts. Two facts are final for one incarnation: a *later* incarnation answered at its
-# address, or the member said that it leaves.
-#
-# **Asking others** (SWIM, Das et al. 2002, section 3.1, indirect probes). In SWIM, the member
-# that is asked pings the suspect and passes the answer on. Our handlers never make a remote call.
-# So the observer asks a few others when *they* last heard from the suspect (:meth:`account`).
-# They answer at once from memory, and ping the suspect in their next round, so a round later they
-# have fresh evidence. A member reports only messages that it received itself, so hearsay cannot
-# circulate. A report of life restarts the silence; a report of failure is a **confirmation**.
-#
-# **Patience** (Lifeguard, Dadgar et al. 2018). If the connections of the observer and of all
-# confirming members are refused, no process listens there: ``dead_after_s`` is enough. Silence
-# alone can be a stopped process: it must last max(``silence_s``, 10 log10 N) seconds. If too few
-# members can confirm, the observer is perhaps cut off and waits up to six times as long. An
-# observer that hears from no member for 2 ``dead_after_s`` is *isolated* and stops serving. All
-# these times are multiplied by 1 + *ill health*. Ill health rises when this process runs late,
-# when the members that it asks do not answer, and when it hears that it is called dead itself. It
-# falls with each round without these.
-#
-# **The observer's own pause.** To a process that was stopped for ten seconds, all members seem
-# silent for ten seconds. So the detector notes every sign that its own process runs
-# (:meth:`Detector.tick`, and each result of a request). A gap longer than ``pause_s_max`` clears
-# all suspicions and blocks verdicts until ``CLEAN_ROUNDS`` ticks have come without such a gap.
-#
-# For exact verdicts, the simulator replaces the detector with an oracle.
-
-
-ADDRESSES_MAX = 4096
-"""Members that the detector remembers, at most."""
-
-CLOCK_ERROR = 0.05
-"""Largest relative difference between the rates of two clocks, thus the error of reported ages."""
-
-
-class _Doubt(msgspec.Struct):
-    """The evidence against one suspected member."""
-
-    since_s: float
-    failures: int = 0
-    refusals: int = 0  # how many of the last requests, in a row, were refused connections
-    confirmed: dict[Address, bool] = msgspec.field(default_factory=dict)  # whether each was refused
-    dead: bool = False
-
-
-class Detector:
-    """Judges by the outcomes of ordinary requests, and by the reports of other members.
-
-    Args:
-        now_s: monotonic seconds.
-        dead_after_s: how long a member's connections must have been refused, at least.
-        silence_s: how long a member must have been silent, at least.
-        failures_min: how many requests in a row must have failed, at least.
-        confirmations: number of other members that must confirm a death; see ``messages/timeouts.py``.
-        pause_s_max: a longer gap between two signs that this process runs is a pause. It must
-            exceed the longest quiet time in normal running: the interval of ticks plus one timeout.
-        others: returns the other members of the ring that are known and not believed dead.
-    """
-
-    def __init__(
-        self,
-        now_s: Callable[[], float],
-        *,
-        dead_after_s: float,
-        silence_s: float = SILENT_AFTER_S,
-        failures_min: int = FAILURES_MIN,
-        confirmations: int = CONFIRMATIONS,
-        pause_s_max: float = PAUSE_S_MIN,
-        others: Callable[[], Collection[Member]] = tuple,
-    ) -> None:
-        self._now_s = now_s
-        self._dead_after_s = dead_after_s
-        self._silence_s = max(silence_s, dead_after_s)
-        self._failures_min = failures_min
-        self._confirmations = confirmations
-        self._pause_s_max = pause_s_max
-        self._others = others
-        self._ticks_until_verdicts = 0
-        self._ran_at_s = now_s()
-        self._ill_health = 0
-        self._faltered = False
-        self._doubts: dict[Member, _Doubt] = {}
-        self._abstaining: dict[Member, None] = {}
-        self._heard: dict[Member, float] = {}  # the time of the last sign of life
-        self._alone_since_s: float | None = None  # the first failure after the last sign of life
-        self._ended: dict[Address, int] = {}  # the last incarnation that has certainly ended
-
-    # -------------------------------------------------------------- events
-
-    def tick(self) -> Collection[Member]:
-        """Begin a round: note that this process runs, and return the newly dead members."""
-        self._running()
-        self._ticks_until_verdicts = max(0, self._ticks_until_verdicts - 1)
-        if not self._faltered:
-            self._ill_health = max(0, self._ill_health - 1)
-        self._faltered = False
-        dead = [member for member, doubt in self._doubts.items() if self._judges(member, doubt)]
-        for member in dead:
-            self._doubts[member].dead = True
-        return dead
-
-    def _judges(self, member: Member, doubt: _Doubt) -> bool:
-        """Whether to declare the member dead."""
-        silent_s = self._now_s() - doubt.since_s
-        return (
-            not doubt.dead
-            and doubt.failures >= self._failures_min
-            and silent_s >= self._dead_after_s
-            and self.may_judge()
-            and silent_s >= self.patience_s(member)
-        )
-
-    def heard(self, member: Member) -> None:
-        """Note a reply or a request of this incarnation."""
-        now_s = self._running()
-        if self._doubts:
-            self._doubts.pop(member, None)
-        if member not in self._heard:
-            self._has_ended(member.address, member.incarnation - 1)
-            _bound(self._heard)
-        self._heard[member] = now_s
-        self._alone_since_s = None
-
-    def failed(self, member: Member, *, refused: bool = False) -> None:
-        """Note a failed request; ``refused``: no process listens at the member's address."""
-        now_s = self._running()
-        if (doubt := self._doubts.get(member)) is None:
-            _bound(self._doubts)
-            doubt = self._doubts[member] = _Doubt(now_s)
-        if self._alone_since_s is None:
-            self._alone_since_s = now_s
-        doubt.failures += 1
-        doubt.refusals = doubt.refusals + 1 if refused else 0
-
-    def left(self, member: Member) -> None:
-        """Note that the member said that it leaves, or that it is in no ring. Final."""
-        self._has_ended(member.address, member.incarnation)
-
-    def told(self, by: Member, account: Account) -> None:
-        """Note what another member reports about a member."""
-        self._abstaining.pop(by, None)
-        member = account.member
-        if account.ended:
-            self._has_ended(member.address, member.incarnation)
-        if (doubt := self._doubts.get(member)) is None:
-            return
-        ago_s = math.inf if account.ago_s is None else account.ago_s * (1 + CLOCK_ERROR)
-        alive_s = self._now_s() - ago_s
-        if alive_s > doubt.since_s:  # another member heard from it after it fell silent here
-            self._doubts[member] = _Doubt(alive_s)
-        elif account.failing:
-            doubt.confirmed[by.address] = account.refused
-        else:
-            doubt.confirmed.pop(by.address, None)
-
-    def abstains(self, by: Member) -> None:
-        """A member that was asked about a suspect is in no ring itself, and cannot tell."""
-        _bound(self._abstaining)
-        self._abstaining[by] = None
-
-    def refuted(self, member: Member) -> None:
-        """Others say that the member lives, after it was called dead."""
-        if member in self._doubts:
-            self._doubts[member] = _Doubt(self._now_s())
-
-    def missed(self) -> None:
-        """A member did not answer about a suspect, or this member was called dead."""
-        self._falter()
-
-    # -------------------------------------------------------------- questions
-
-    def account(self, member: Member) -> Account:
-        """Return what this member reports to others about a member."""
-        heard_s = self._heard.get(member)
-        doubt = self._doubts.get(member)
-        return Account(
-            member=member,
-            ago_s=None if heard_s is None else max(0.0, self._now_s() - heard_s),
-            failing=doubt is not None and doubt.failures > 0,
-            refused=doubt is not None and doubt.refusals > 0,
-            ended=self.ended(member),
-        )
-
-    def heard_s(self, member: Member) -> float | None:
-        """When the last sign of life of this incarnation came, by this process's clock."""
-        return self._heard.get(member)
-
-    def silent_since_s(self, member: Member) -> float | None:
-        """When the member was first found silent; None if it is not suspected."""
-        doubt = self._doubts.get(member)
-        return None if doubt is None else doubt.since_s
-
-    def doubted(self) -> tuple[Member, ...]:
-        """The members that are suspected but not dead, the longest suspected first."""
-        return tuple(member for member, doubt in self._doubts.items() if not doubt.dead)
-
-    def isolated(self) -> bool:
-        """Whether the silence of all members shows that this member is cut off."""
-        since_s = self._alone_since_s
-        patience_s = ISOLATED_FACTOR * self._dead_after_s * (1 + self._ill_health)
-        return since_s is not None and self._now_s() - since_s >= patience_s
-
-    def ended(self, member: Member) -> bool:
-        """Whether this incarnation has certainly ended: it left, or a later one answered."""
-        return self._ended.get(member.address, -1) >= member.incarnation
-
-    def suspects(self, member: Member) -> bool:
-        """Whether to prefer other members; true of dead members too."""
-        if member in self._doubts:
-            return True
-        return self._ended.get(member.address, -1) >= member.incarnation  # hottest path: no call
-
-    def dead(self, member: Member) -> bool:
-        """Whether the ring may drop the member."""
-        if self._ended.get(member.address, -1) >= member.incarnation:
-            return True
-        if not self._doubts:
-            return False
-        doubt = self._doubts.get(member)
-        return doubt is not None and doubt.dead and self.may_judge()
-
-    def living(self, members: Iterable[Member]) -> list[Member]:
-        if self._doubts:
-            return [member for member in members if not self.dead(member)]
-        ended = self._ended
-        return [m for m in members if ended.get(m.address, -1) < m.incarnation]
-
-    def may_judge(self) -> bool:
-        """Whether this process has run without a pause for long enough."""
-        ran_s = self._now_s() - self._ran_at_s
-        return self._ticks_until_verdicts == 0 and ran_s <= self._pause_s_max
-
-    def patience_s(self, suspect: Member) -> float:
-        """Seconds of silence after which the suspect is dead, by what is known at this moment.
-
-        Infinite while other members that answer could confirm the death and have not.
-        """
-        doubt = self._doubts[suspect]
-        view = self._others()
-        others = len(view) - (suspect in view)
-        wanted = min(self._confirmations, others)
-        confirmed = len(doubt.confirmed)
-        if confirmed < wanted and confirmed < self._answering(view, suspect, wanted):
-            return math.inf
-        health = 1 + self._ill_health
-        if doubt.refusals >= self._failures_min and all(doubt.confirmed.values()):
-            return self._dead_after_s * health
-        silence_s = max(self._silence_s, SILENCE_S_PER_LOG10 * math.log10(others + 2))
-        if confirmed < wanted:
-            share = math.log(confirmed + 1) / math.log(wanted + 1)
-            silence_s *= UNCONFIRMED_FACTOR - (UNCONFIRMED_FACTOR - 1) * share
-        return silence_s * health
-
-    def _answering(self, view: Collection[Member], suspect: Member, upto: int) -> int:
-        """Count the other members of the view that could confirm the death, up to ``upto``."""
-        known = (member for member in view if member != suspect)
-        able = (m for m in known if m not in self._doubts and m not in self._abstaining)
-        return sum(1 for _ in islice(able, upto))
-
-    # -------------------------------------------------------------- this process itself
-
-    def _running(self) -> float:
-        """Note that this process runs, and return the time."""
-        now_s = self._now_s()
-        gap_s = now_s - self._ran_at_s
-        if gap_s > self._pause_s_max / 2:
-            self._falter()
-            if gap_s > self._pause_s_max:
-                self._doubts.clear()
-                self._alone_since_s = None
-                self._ticks_until_verdicts = CLEAN_ROUNDS + 1  # this tick is not clean
-        self._ran_at_s = now_s
-        return now_s
-
-    def _falter(self) -> None:
-        self._ill_health = min(ILL_HEALTH_MAX, self._ill_health + 1)
-        self._faltered = True
-
-    def _has_ended(self, address: Address, incarnation: int) -> None:
-        if incarnation > self._ended.get(address, -1):
-            _bound(self._ended)
-            self._ended[address] = incarnation
-
-
-def _bound(known: dict[Any, Any]) -> None:
-    """Make room for one more entry: delete the oldest."""
-    if len(known) >= ADDRESSES_MAX:
-        del known[next(iter(known))]
-
-
-# ------------------------------------------------------------------ the view
-
+from map_reduce.ring.detector import CLOCK_ERROR
 
 MEMBERS_MAX = 1024
 """Members in the view: the nearest clockwise are kept."""
@@ -377,11 +56,11 @@ NEWS_MAX = 32
 ANSWER_MAX = 256
 """Sightings in one answer, besides the news."""
 
-NEAREST_TOLD = 16
+NEAREST_SENT = 16
 """Sightings in an answer without digests: the nearest clockwise."""
 
-FRESH_TELLINGS = 4
-"""News that was told less often is *fresh*: it is worth more exchanges per round."""
+FRESH_TRANSMISSIONS = 4
+"""News that was sent less often is *fresh*: it is worth more exchanges per round."""
 
 AROUND_MAX = 16
 """Members on each side of a target that :meth:`MembershipView.around` names."""
@@ -415,18 +94,16 @@ class MembershipView:
         self._tombstones: dict[Address, _Tombstone] = {}  # the latest last
         self._forgotten: dict[Address, tuple[Member, int]] = {}
         self._digests = [0] * SECTORS
-        self._news = {me.address: 0}  # how often each was told; the latest change last
-        self._told: tuple[Member, ...] | None = None
+        self._news = {me.address: 0}  # how often each was sent; the latest change last
+        self._living_tuple: tuple[Member, ...] | None = None
         self.version = 0
         """The owner's version: how often it refuted that it is gone."""
 
-    # -------------------------------------------------------------- what the view holds
-
     def living(self) -> tuple[Member, ...]:
         """The members not known to be gone, nearest clockwise first."""
-        if self._told is None:
-            self._told = tuple(self._living)
-        return self._told
+        if self._living_tuple is None:
+            self._living_tuple = tuple(self._living)
+        return self._living_tuple
 
     @property
     def is_full(self) -> bool:
@@ -435,7 +112,9 @@ class MembershipView:
 
     @property
     def has_fresh_news(self) -> bool:
-        return any(tellings < FRESH_TELLINGS for tellings in reversed(self._news.values()))
+        return any(
+            transmissions < FRESH_TRANSMISSIONS for transmissions in reversed(self._news.values())
+        )
 
     def around(self, target: Identifier) -> list[Member]:
         """The nearest members on each side of the target, in ring order, not beyond the owner."""
@@ -458,8 +137,6 @@ class MembershipView:
         """Whether this incarnation is said to have left in order."""
         return self.is_gone(member) and self._tombstones[member.address].left
 
-    # -------------------------------------------------------------- news
-
     def learn(self, members: Iterable[Member]) -> None:
         """Add members that another member named. This is no proof of life: tombstones stay."""
         for member in members:
@@ -468,7 +145,7 @@ class MembershipView:
                 continue
             tombstone = self._tombstones.get(member.address)
             if tombstone is None or tombstone.member.incarnation < member.incarnation:
-                self._enter(member, self._version_before(member))
+                self._add_living(member, self._version_before(member))
 
     def forget(self, member: Member) -> None:
         """Remove the member without saying that it is gone. Its incarnation and version are
@@ -479,7 +156,7 @@ class MembershipView:
             self._forgotten[member.address] = member, known.version
             if len(self._forgotten) > TOMBSTONES_MAX:
                 del self._forgotten[next(iter(self._forgotten))]
-            self._remove(self._place(member))
+            self._remove(self._index_of(member))
             self._news.pop(member.address, None)
 
     def gone(self, member: Member, since_s: float, *, left: bool = False) -> None:
@@ -488,8 +165,8 @@ class MembershipView:
         version = self._version_before(member)
         if known is not None and known.member == member:
             version = known.version
-        if self._bury(_Tombstone(member, version, since_s, left)):
-            self._tell(member.address)
+        if self._add_tombstone(_Tombstone(member, version, since_s, left)):
+            self._add_news(member.address)
 
     def _version_before(self, member: Member) -> int:
         """The version of this incarnation when it was forgotten, or 0."""
@@ -507,8 +184,8 @@ class MembershipView:
         """The member sent a message: refute what is said about an earlier silence."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
-            self._enter(member, tombstone.version + 1)
-            self._tell(member.address)
+            self._add_living(member, tombstone.version + 1)
+            self._add_news(member.address)
 
     def merge(
         self,
@@ -522,55 +199,55 @@ class MembershipView:
 
         Args:
             heard_s: when this member last heard from another one itself.
-            news: whether to tell the sightings to others.
+            news: whether to pass the sightings on to others.
         """
         refuted: list[Member] = []
-        for told in sightings:
-            address = told.member.address
+        for received in sightings:
+            address = received.member.address
             known = self._by_address.get(address)
-            if known is told:
+            if known is received:
                 continue  # the usual case
             known = known or self.sighting(address, now_s)
-            if known is not None and _rank(known) >= _rank(told):
-                if known.gone and not told.gone:
-                    self._tell(address)  # another member has not heard of it yet
+            if known is not None and _rank(known) >= _rank(received):
+                if known.gone and not received.gone:
+                    self._add_news(address)  # another member has not heard of it yet
                 continue
             if address == self._me.address:
-                if told.member == self._me:  # this member is called gone
-                    self.version = told.version + 1
+                if received.member == self._me:  # this member is called gone
+                    self.version = received.version + 1
                     refuted.append(self._me)
-                    self._tell(address)
+                    self._add_news(address)
                 continue
-            version, since_s = told.version, now_s - told.silent_s * (1 - CLOCK_ERROR)
-            at_s = heard_s(told.member) if told.gone else None
-            if told.gone and (at_s is None or at_s <= since_s):
-                changed = self._bury(_Tombstone(told.member, version, since_s, told.left))
+            version, since_s = received.version, now_s - received.silent_s * (1 - CLOCK_ERROR)
+            at_s = heard_s(received.member) if received.gone else None
+            if received.gone and (at_s is None or at_s <= since_s):
+                changed = self._add_tombstone(
+                    _Tombstone(received.member, version, since_s, received.left)
+                )
             else:
-                changed = self._enter(told.member, version + told.gone)
-                if version + told.gone:
-                    refuted.append(told.member)
-            if changed and (news or told.gone):
-                self._tell(address)
+                changed = self._add_living(received.member, version + received.gone)
+                if version + received.gone:
+                    refuted.append(received.member)
+            if changed and (news or received.gone):
+                self._add_news(address)
         return refuted
-
-    # -------------------------------------------------------------- exchanges
 
     def tell_nothing(self) -> None:
         """Forget all news: other members know everything already."""
         self._news.clear()
 
     def news(self, now_s: float) -> tuple[Sighting, ...]:
-        """The latest changes, to be told to one more member."""
-        tellings_max = 3 * (len(self._living) + 1).bit_length()
-        told: list[Sighting] = []
+        """The latest changes, to be sent to one more member."""
+        transmissions_max = 3 * (len(self._living) + 1).bit_length()
+        latest: list[Sighting] = []
         for address in list(islice(reversed(self._news), NEWS_MAX)):
             sighting = self.sighting(address, now_s)
             self._news[address] += 1
-            if sighting is None or self._news[address] >= tellings_max:
+            if sighting is None or self._news[address] >= transmissions_max:
                 del self._news[address]
             if sighting is not None:
-                told.append(sighting)
-        return tuple(told)
+                latest.append(sighting)
+        return tuple(latest)
 
     def digests(self) -> tuple[int, ...]:
         """Digests of each sector's living members and the owner; empty if the view is full."""
@@ -587,51 +264,49 @@ class MembershipView:
         of the nearest members; also that the asker is gone, if that is said."""
         wanted: list[Sighting] = []
         if asker is not None and self.is_gone(asker):
-            wanted.append(_told_of(self._tombstones[asker.address], now_s))
+            wanted.append(_make_gone_sighting(self._tombstones[asker.address], now_s))
         mine = self.digests()
         if mine and len(digests) == SECTORS and digests != mine:
             differ = [theirs != ours for theirs, ours in zip(digests, mine, strict=True)]
             wanted += self._sightings_in(differ, now_s)
         elif not mine or not digests:
-            wanted += self._sightings[:NEAREST_TOLD]
+            wanted += self._sightings[:NEAREST_SENT]
         return tuple(wanted[:ANSWER_MAX])
 
     def sighting(self, address: Address, now_s: float) -> Sighting | None:
         if address == self._me.address:
             return Sighting(self._me, self.version, False, 0.0)
         if (tombstone := self._tombstones.get(address)) is not None:
-            return _told_of(tombstone, now_s)
+            return _make_gone_sighting(tombstone, now_s)
         return self._by_address.get(address)
 
     def _sightings_in(self, wanted: Sequence[bool], now_s: float) -> list[Sighting]:
         """The owner, the living and the gone in those sectors; stops at ``ANSWER_MAX``."""
         mine = _sector(self._me)
-        found = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
+        sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
         begin = 0
         for number in range(mine + 1, mine + SECTORS + 1):  # the rest of ``mine`` comes last
             end = bisect_left(self._distances, (number << SECTOR_BITS) - self._here)
             if wanted[(number - 1) % SECTORS]:
-                found += self._sightings[begin:end]
+                sightings += self._sightings[begin:end]
             begin = end
         if wanted[mine]:
-            found += self._sightings[begin:]
-        if len(found) < ANSWER_MAX:
+            sightings += self._sightings[begin:]
+        if len(sightings) < ANSWER_MAX:
             gone = (t for t in self._tombstones.values() if wanted[_sector(t.member)])
-            found += (_told_of(tombstone, now_s) for tombstone in gone)
-        return found
+            sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
+        return sightings
 
-    # -------------------------------------------------------------- entries
-
-    def _tell(self, address: Address) -> None:
+    def _add_news(self, address: Address) -> None:
         self._news.pop(address, None)
         self._news[address] = 0
 
-    def _place(self, member: Member) -> int:
+    def _index_of(self, member: Member) -> int:
         """The index among the living of a member at this address."""
         return bisect_left(self._distances, distance(self._here, member.identifier))
 
-    def _enter(self, member: Member, version: int) -> bool:
-        """Enter it as living unless a later incarnation or version is known; whether it was new."""
+    def _add_living(self, member: Member, version: int) -> bool:
+        """Add the member unless a later incarnation or version is known; return whether it did."""
         known = self.sighting(member.address, 0.0)
         rank = (member.incarnation, version, False)
         if (known is not None and _rank(known) >= rank) or self._was_later(member.address, rank):
@@ -645,23 +320,23 @@ class MembershipView:
         self._tombstones.pop(member.address, None)
         self._living.insert(at, member)
         self._distances.insert(at, away)
-        sighting = _told_of_living(member, version)
+        sighting = _make_living_sighting(member, version)
         self._sightings.insert(at, sighting)
         self._by_address[member.address] = sighting
-        self._count(member, version)
+        self._toggle_digest(member, version)
         if len(self._living) > self.members_max:
             self._remove(len(self._living) - 1)
         return True
 
-    def _bury(self, tombstone: _Tombstone) -> bool:
-        """Enter it as gone unless a later incarnation or version is known; whether it was new."""
+    def _add_tombstone(self, tombstone: _Tombstone) -> bool:
+        """Add it unless a later incarnation or version is known; return whether it did."""
         address = tombstone.member.address
         known = self.sighting(address, 0.0)
         rank = (tombstone.member.incarnation, tombstone.version, True)
         if (known is not None and _rank(known) >= rank) or self._was_later(address, rank):
             return False
         if address in self._by_address:
-            self._remove(self._place(tombstone.member))
+            self._remove(self._index_of(tombstone.member))
         self._tombstones.pop(address, None)
         self._tombstones[address] = tombstone
         if len(self._tombstones) > TOMBSTONES_MAX:
@@ -672,21 +347,21 @@ class MembershipView:
         member = self._living.pop(at)
         sighting = self._sightings.pop(at)
         del self._distances[at], self._by_address[member.address]
-        self._count(member, sighting.version)
+        self._toggle_digest(member, sighting.version)
 
-    def _count(self, member: Member, version: int) -> None:
+    def _toggle_digest(self, member: Member, version: int) -> None:
         """Add the member to the digest, or remove it: XOR does both."""
         self._digests[_sector(member)] ^= _digest(member, version)
-        self._told = None
+        self._living_tuple = None
 
 
 @lru_cache(maxsize=1 << 17)
-def _told_of_living(member: Member, version: int) -> Sighting:
+def _make_living_sighting(member: Member, version: int) -> Sighting:
     """A shared sighting: many views hold the same object, which makes comparing it quick."""
     return Sighting(member, version, False, 0.0)
 
 
-def _told_of(tombstone: _Tombstone, now_s: float) -> Sighting:
+def _make_gone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
     silent_s = max(0.0, now_s - tombstone.since_s)
     return Sighting(tombstone.member, tombstone.version, True, silent_s, tombstone.left)
 

@@ -28,7 +28,7 @@ from map_reduce.messages import (
     WhichMissing,
     names,
 )
-from map_reduce.messages.blocks import (
+from map_reduce.messages.records import (
     AcceptRecord,
     GetRecord,
     GetReplica,

@@ -17,8 +17,8 @@ from map_reduce.messages import HealthProblem
 from map_reduce.messages.identifiers import Address
 from map_reduce.records.replica import OwnReplica
 from map_reduce.server.node_count import Headcount
+from map_reduce.transport.roles import WARN_DAYS
 from map_reduce.transport.threads import Loop
-from map_reduce.transport.wire import WARN_DAYS
 
 log = logging.getLogger(__name__)
 INTERVAL_S = 2.0

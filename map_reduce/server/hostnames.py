@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.threads import Resolver, is_ip_address, is_own_address
+from map_reduce.transport.resolver import Resolver, is_ip_address, is_own_address
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

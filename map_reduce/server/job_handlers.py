@@ -33,7 +33,7 @@ from map_reduce.messages import (
     SubmitJob,
     WatchJobs,
 )
-from map_reduce.transport.peers import answer_each
+from map_reduce.transport.batching import answer_each
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
 """The handler for each kind of request. It returns the answer; in the simulators, a handler that

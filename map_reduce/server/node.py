@@ -82,7 +82,6 @@ from map_reduce.messages import (
     WrongCluster,
     identifier_bytes,
 )
-from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import FORGET_INTERVAL_S
@@ -98,10 +97,13 @@ from map_reduce.server.status_file import SHOWING_S, Showing
 from map_reduce.server.stores import open_blocks, open_history, open_records, settled
 from map_reduce.server.worker_pool import Workplace, prepare, workplace
 from map_reduce.transport import Transport
-from map_reduce.transport.peers import Lateness, Peers, Post, perform
-from map_reduce.transport.threads import Loop, LoopTask, MonotonicClock
-from map_reduce.util.fs import Scratch
+from map_reduce.transport.batching import Post
+from map_reduce.transport.clock import MonotonicClock
+from map_reduce.transport.deadlines import Lateness
+from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.threads import Loop, LoopTask
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import Scratch
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
     from map_reduce.blocks.repair import Repair

@@ -16,8 +16,9 @@ from map_reduce.jobs.history.store import History
 from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import command_here
-from map_reduce.util.environment import history_folder
-from map_reduce.util.fs import Scratch, folder_inside, make_private
+from map_reduce.util.data_folder import folder_inside, make_private
+from map_reduce.util.scratch import Scratch
+from map_reduce.util.user_folders import history_folder
 
 
 def settled(config: NodeConfig) -> NodeConfig:

@@ -10,7 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.util.fs import Scratch, make_private
+from map_reduce.util.data_folder import make_private
+from map_reduce.util.scratch import Scratch
 from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool.spawner import Births

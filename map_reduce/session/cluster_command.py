@@ -24,7 +24,7 @@ from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.session.node_process import START_S_MAX, this_program
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.environment import FILE_VARIABLE, cluster_file_path
+from map_reduce.util.user_folders import FILE_VARIABLE, cluster_file_path
 
 log = logging.getLogger(__name__)
 WATCH_INTERVAL_S = 0.2

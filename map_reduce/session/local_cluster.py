@@ -8,7 +8,8 @@ import time
 
 from map_reduce.errors import NoNodeError
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.invariants import census, is_ideal
+from map_reduce.ring.census import census
+from map_reduce.ring.invariants import is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import CERTS_VARIABLE, credentials, token_path
@@ -16,7 +17,7 @@ from map_reduce.session.cluster import connect
 from map_reduce.session.node_process import START_S_MAX, NodeLaunch, NodeProcess, Output, end_all
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.fs import remove_abandoned
+from map_reduce.util.scratch import remove_abandoned
 
 WHOLE_POLL_S = 0.05
 

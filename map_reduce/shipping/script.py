@@ -23,7 +23,7 @@ from map_reduce.shipping.bytecode import (
     iter_scopes,
     names_in,
 )
-from map_reduce.util.machine import frame_of
+from map_reduce.util.gc_pause import frame_of
 
 CONSOLE_STATEMENTS_MAX = 500
 

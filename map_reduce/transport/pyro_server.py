@@ -1,4 +1,38 @@
-"""Accepts the connections of a node's Pyro4 daemon, within limits."""
+"""Accept the connections of a node's Pyro4 daemon, within limits.
+
+A daemon reads from each connection only the few requests that we allow.
+``Pyro4.core.Daemon`` keeps the objects, decides which of their methods are exposed, and runs the
+loop. Here it has a single method, which takes bytes and returns bytes. Two of the daemon's methods
+read bytes from the network, and each lets a stranger choose the decoder. So ``_handshake`` and
+``handleRequest`` are overridden in :class:`NodeDaemon`, and read only the frames that
+``channel.py`` accepts. The ``Pyro.Daemon`` object, which lists all registered objects, is removed.
+
+:class:`ConnectionServer` replaces Pyro4's ``socketserver``. When its pool is full, Pyro4's thread
+server reads from new connections in its accept loop. So one silent connection stops it, and one
+reset ends it. The rules here:
+
+- The accept loop accepts, counts and starts a thread. It never reads, writes or waits for a
+  connection, and survives all errors of ``accept`` or of starting a thread.
+- Each connection has its own thread, and an error in it affects only that connection.
+- There are at most ``connections_max`` connections, ``connections_per_address_max`` from one
+  address, and ``greetings_per_address_max`` from one address that have not identified themselves
+  yet. At a limit, a new connection replaces the least important one (of the same address, if that
+  is at its limit): first those that have not greeted, then those without a request, then those in
+  the middle of sending one, then those that do not read their reply; among equals, the one that has
+  been in its stage longest. So a client that fills the server with silent, slow or idle connections
+  loses its own ones. A connection whose request is being handled is never replaced. If all are, the
+  new connection is closed unread, and its caller gets no answer.
+- A connection whose request is held is never replaced either, and does not count
+  for the limits, so waiting clients do not block others. The node limits their number.
+- A client whose connection was replaced sees it closed before any byte of a reply, and asks once
+  more over a new one, which all our messages allow.
+- Each stage has a time limit: to greet, to begin a request, to send it, to read the reply.
+
+While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
+Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
+frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
+killed node at once, because the system closes the node's sockets.
+"""
 
 from __future__ import annotations
 
@@ -16,34 +50,24 @@ from typing import Any
 
 from Pyro4 import core, message, util
 
-from map_reduce.errors import (
-    ProtocolError,
-)
+from map_reduce.errors import ProtocolError
 from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold
-from map_reduce.transport.channel import (
-    OBJECT_ID,
-    RESULT_HEAD,
-    Channel,
-    ConnectionLost,
-    Paces,
-    read_call,
-)
-from map_reduce.transport.credentials import (
-    Credentials,
-    Rejected,
-    let_in,
-    send_text,
-)
-from map_reduce.transport.wire import AwaitRequest, Caller, answer, hold_of
+from map_reduce.transport.channel import Channel, ConnectionLost
+from map_reduce.transport.compression import Paces
+from map_reduce.transport.credentials import Credentials
+from map_reduce.transport.frame_body import OBJECT_ID, RESULT_HEAD, read_call
+from map_reduce.transport.handshake import Rejected, let_in, send_text
+from map_reduce.transport.roles import Caller
+from map_reduce.transport.wire import AwaitRequest, answer, hold_of
 
 log = logging.getLogger("map_reduce.transport")
 
 ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file descriptors
 WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
-LEAVING_MAX = 64  # threads of cut connections that have not ended yet
+EVICTED_MAX = 64  # threads of cut connections that have not ended yet
 
 
 @dataclass(frozen=True)
@@ -115,17 +139,15 @@ class ConnectionServer:
         self._daemon: Any = None
         self._lock = threading.Lock()
         self._served: dict[threading.Thread, ServedChannel] = {}
-        self._leaving: set[threading.Thread] = set()
+        self._evicted: set[threading.Thread] = set()
         self._stopping = threading.Event()
-        self._turned_away = 0
+        self._refused = 0
         self._warned_at = -WARN_INTERVAL_S
         self._wake_receiver, self._wake_sender = socket.socketpair()
         listener.setblocking(False)
         self._selector = selectors.DefaultSelector()
         self._selector.register(listener, selectors.EVENT_READ)
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
-
-    # ---- what the daemon calls
 
     def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
         """Pyro4 calls this while it creates the daemon; the listener is already bound."""
@@ -168,7 +190,7 @@ class ConnectionServer:
         self.shutdown()
         deadline = time.monotonic() + self.limits.close_s_max
         with self._lock:
-            threads = [*self._served, *self._leaving]
+            threads = [*self._served, *self._evicted]
         for thread in threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
@@ -180,8 +202,6 @@ class ConnectionServer:
         for sock in (self.sock, self._wake_receiver, self._wake_sender):
             sock.close()
 
-    # ---- the accept loop
-
     def _accept(self) -> None:
         try:
             sock, peer = self.sock.accept()
@@ -190,7 +210,7 @@ class ConnectionServer:
         except OSError as error:
             log.warning("%s: cannot accept a connection: %s", self.name, error)
             with self._lock:
-                self._give_up_one(None)
+                self._evict_one(None)
             self._stopping.wait(ACCEPT_PAUSE_S)
             return
         try:
@@ -205,20 +225,20 @@ class ConnectionServer:
             if not admitted:
                 channel.close()
         if not admitted:
-            self._turned_away += 1
+            self._refused += 1
             if time.monotonic() - self._warned_at > WARN_INTERVAL_S:
                 self._warned_at = time.monotonic()
                 log.warning(
                     "%s: too many connections; refused %d so far, the last from %s",
                     self.name,
-                    self._turned_away,
+                    self._refused,
                     peer[0],
                 )
 
     def _admit(self, channel: ServedChannel) -> bool:
         """Make room for a connection and start its thread; return whether that was possible."""
         with self._lock:
-            if self._stopping.is_set() or len(self._leaving) >= LEAVING_MAX:
+            if self._stopping.is_set() or len(self._evicted) >= EVICTED_MAX:
                 return False
             others = [(other.host, other.stage_since[0]) for other in self._served.values()]
             hosts = [host for host, stage in others if stage is not Stage.HELD]
@@ -227,9 +247,9 @@ class ConnectionServer:
                 or others.count((channel.host, Stage.GREETING))
                 >= self.limits.greetings_per_address_max
             ):
-                if not self._give_up_one(channel.host):
+                if not self._evict_one(channel.host):
                     return False
-            elif len(hosts) >= self.limits.connections_max and not self._give_up_one(None):
+            elif len(hosts) >= self.limits.connections_max and not self._evict_one(None):
                 return False
             name = f"{self.name} connection from {channel.host}"
             thread = threading.Thread(target=self._serve, args=(channel,), name=name, daemon=True)
@@ -241,7 +261,7 @@ class ConnectionServer:
             self._served[thread] = channel
             return True
 
-    def _give_up_one(self, host: str | None) -> bool:
+    def _evict_one(self, host: str | None) -> bool:
         """Cut the least important connection, of one address or of all. Needs the lock."""
         candidates = [
             (channel.stage_since, thread)
@@ -250,12 +270,10 @@ class ConnectionServer:
         ]
         if not candidates:
             return False
-        _, least = min(candidates, key=lambda candidate: candidate[0])
-        self._served.pop(least).cut()
-        self._leaving.add(least)
+        _, victim = min(candidates, key=lambda candidate: candidate[0])
+        self._served.pop(victim).cut()
+        self._evicted.add(victim)
         return True
-
-    # ---- one connection
 
     def _serve(self, channel: ServedChannel) -> None:
         try:
@@ -272,16 +290,7 @@ class ConnectionServer:
             with self._lock:  # so that no other thread cuts a socket that reuses this number
                 channel.close()
                 self._served.pop(threading.current_thread(), None)
-                self._leaving.discard(threading.current_thread())
-
-
-# ----------------------------------------------------------------------
-# Held answers: the wait of the answering side, and the signs of life for the calling side.
-#
-# While a request is held (``jobs/master/long_poll.py``), the thread of its connection waits for news.
-# Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
-# frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
-# killed node at once, because the system closes the node's sockets.
+                self._evicted.discard(threading.current_thread())
 
 
 def hold_s_of(request: Message) -> float:
@@ -318,7 +327,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
 
 
 class Rpc:
-    """The exposed object."""
+    """The only object that a daemon exposes; it passes requests to the handler."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler
@@ -334,8 +343,8 @@ core.expose(Rpc)
 class NodeDaemon(core.Daemon):  # type: ignore[misc]
     """A Pyro4 daemon that reads only our frames.
 
-    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With ``paces``,
-    frames can be compressed.
+    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With
+    ``paces``, frames can be compressed.
     """
 
     def __init__(

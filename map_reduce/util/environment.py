@@ -1,4 +1,4 @@
-"""What processes of one user share: environment variables, import path, and the user's folders.
+"""Pass a script's environment on to its workers.
 
 A script with an embedded node imports this before it starts its workers, so this imports little.
 
@@ -18,14 +18,10 @@ import sys
 import time
 from collections.abc import Mapping
 
-TYPE_CHECKING = False  # typing's own would take longer to import than all of this
-if TYPE_CHECKING:
-    from pathlib import Path
-
 PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 """The folder of this library, with a separator at its end."""
 
-WITHHELD = frozenset(
+SECRET_VARIABLES = frozenset(
     {
         *("MAP_REDUCE_TOKEN_FILE", "MR_CERTS_FOLDER"),
         *("SSH_AUTH_SOCK", "SSH_AGENT_PID", "GPG_AGENT_INFO", "DBUS_SESSION_BUS_ADDRESS"),
@@ -35,17 +31,17 @@ WITHHELD = frozenset(
 )
 """Variables that contain a secret, or the path to one."""
 
-LOOKS_SECRET = (
+SECRET_NAME_PATTERN = (
     r"(TOKEN|SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|COOKIE"
     r"|(API|ACCESS|PRIVATE|AUTH|SIGNING|ENCRYPTION)_?KEY)S?(_|$)"
 )
 """Matches names of variables, in capitals, that look secret: DB_PASSWORD, AWS_SECRET_ACCESS_KEY,
 AUTHTOKEN, but not TOKENIZERS_PARALLELISM."""
 
-PERHAPS_SECRET = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
+SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
 """Each match has one of these. Most names have none; then no script waits for the pattern."""
 
-_OF_THE_PROCESS = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
+_PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
 
 def import_path() -> list[str]:
@@ -60,13 +56,13 @@ def import_path() -> list[str]:
 def looks_secret(name: str) -> bool:
     """Whether a variable is kept from workers on a cluster."""
     name = name.upper()
-    if name in WITHHELD:
+    if name in SECRET_VARIABLES:
         return True
-    if not any(part in name for part in PERHAPS_SECRET):
+    if not any(part in name for part in SECRET_NAME_PARTS):
         return False
-    import re  # late: see above
+    import re  # late: it would delay the start of workers
 
-    return re.search(LOOKS_SECRET, name) is not None
+    return re.search(SECRET_NAME_PATTERN, name) is not None
 
 
 def variables_taken(whole: bool) -> Mapping[str, str | None]:
@@ -78,22 +74,22 @@ def variables_taken(whole: bool) -> Mapping[str, str | None]:
     now = dict(os.environ)
     if whole:
         return now
-    before = _at_the_start()
+    before = _read_initial_environment()
     changed = {name: value for name, value in now.items() if before.get(name) != value}
     deleted = dict.fromkeys(before.keys() - now.keys())
     return {
         name: value
         for name, value in {**changed, **deleted}.items()
-        if name not in _OF_THE_PROCESS and not looks_secret(name)
+        if name not in _PROCESS_SPECIFIC and not looks_secret(name)
     }
 
 
-def set_variables(given: Mapping[str, str | None], whole: bool) -> None:
+def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
     """Apply the received variables to this process's environment."""
     if whole:
-        for name in os.environ.keys() - given.keys():
+        for name in os.environ.keys() - variables.keys():
             del os.environ[name]
-    for name, value in given.items():
+    for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)
         elif os.environ.get(name) != value:
@@ -102,7 +98,7 @@ def set_variables(given: Mapping[str, str | None], whole: bool) -> None:
 
 
 @functools.cache
-def _at_the_start() -> Mapping[str, str]:
+def _read_initial_environment() -> Mapping[str, str]:
     """Return the environment at the start of this process; if it is unknown, the present one."""
     try:
         with open("/proc/self/environ", "rb") as file:
@@ -111,58 +107,3 @@ def _at_the_start() -> Mapping[str, str]:
         return dict(os.environ)
     pairs = (entry.partition("=") for entry in entries if entry)
     return {name: value for name, _, value in pairs}
-
-
-# ------------------------------------------------------------------ the folders of this user
-
-
-ADDRESS_VARIABLE = "MAP_REDUCE_ADDRESS"
-FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
-
-
-def state_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder ``map-reduce`` in the user's state folder."""
-    from pathlib import Path  # late: see the module's docstring
-
-    return Path(_state_folder(environ))
-
-
-def _state_folder(environ: Mapping[str, str]) -> str:
-    state = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return os.path.join(state, "map-reduce")
-
-
-def history_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder for the history of jobs that ran inside this user's scripts."""
-    return state_folder(environ) / "history"
-
-
-def scripts_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder in which this user's scripts describe their jobs: see
-    ``server/status_file.py``."""
-    return state_folder(environ) / "scripts"
-
-
-def cluster_file_path(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MAP_REDUCE_CLUSTER_FILE``, else ``map-reduce/cluster.json`` in the state folder."""
-    from pathlib import Path  # late: see the module's docstring
-
-    return Path(_cluster_file(environ))
-
-
-def _cluster_file(environ: Mapping[str, str]) -> str:
-    return environ.get(FILE_VARIABLE) or os.path.join(_state_folder(environ), "cluster.json")
-
-
-def may_know_a_cluster(environ: Mapping[str, str] = os.environ) -> bool:
-    """Whether a cluster could be known: an environment variable names one, or the cluster file
-    exists."""
-    if environ.get(ADDRESS_VARIABLE):
-        return True
-    try:
-        os.lstat(_cluster_file(environ))
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    except OSError:
-        return True  # the code that reads the file will report the error
-    return True

@@ -19,7 +19,7 @@ from __future__ import annotations
 import resource
 from typing import NamedTuple
 
-from map_reduce.util.machine import allow_open_files
+from map_reduce.util.descriptors import allow_open_files
 
 
 class Limits(NamedTuple):

@@ -25,8 +25,8 @@ from typing import Protocol
 from map_reduce.blocks.transfer import Stored
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.ring.lookup import majority
 from map_reduce.ring.member import RingMember
+from map_reduce.ring.placement import majority
 from simulation.blocks.disk import Disk
 from simulation.verdict import Violation
 

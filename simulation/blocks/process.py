@@ -158,7 +158,7 @@ class BlockProcess(MemberProcess):
             case UseDisk(call):
                 return (yield from self.on_disk(call))
             case Sleep():
-                return (yield wish)
+                return (yield effect)
 
     def _discards(self, name: str) -> None:
         """A surplus copy is about to be deleted."""

@@ -14,7 +14,7 @@ from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler
 from map_reduce.jobs.scheduling.effects import Finish
 from map_reduce.messages import AttemptId, MapWork
 from map_reduce.records import lease
-from map_reduce.transport import peers
+from map_reduce.transport import batching
 
 
 class JobMutant(NamedTuple):
@@ -110,7 +110,7 @@ MUTANTS: dict[str, JobMutant] = {
         ledger.Ledger, "work", _without_again_flag(ledger.Ledger.work)
     ),
     "only-the-first-of-a-batch-goes": JobMutant(
-        peers.Outbox, "take", _first_only(peers.Outbox.take)
+        batching.Outbox, "take", _first_only(batching.Outbox.take)
     ),
     "old-masters-write": JobMutant(journal, "fenced", _unfenced),
     "attempts-of-no-epoch": JobMutant(

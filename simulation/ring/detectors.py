@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from map_reduce.messages import Account
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.view import Detector
+from map_reduce.ring.detector import Detector
 
 
 class PerfectDetector(Detector):

@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 
 from map_reduce.messages import Neighbours, Notify
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.ring.fingers import Fingers
 from map_reduce.ring.invariants import (
     RingStates,
     broken,

@@ -11,8 +11,8 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
+from map_reduce.ring.detector import Detector
 from map_reduce.ring.member import RingMember
-from map_reduce.ring.view import Detector
 from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess, World
 from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge

@@ -1,4 +1,4 @@
-"""Where fuzzing begins: something right for each target, made from what there is to say.
+"""The first inputs of the fuzzer: valid examples for each target.
 
 Made anew each time, so that a message that is added is among them. What fuzzing has found
 besides is in ``corpus``.
@@ -25,7 +25,7 @@ from map_reduce.records.journal_format import (
 from map_reduce.records.journal_format import encode_start as encode_journal_start
 from map_reduce.records.paxos import Held
 from map_reduce.transport import wire
-from map_reduce.transport.credentials import BulkPlane
+from map_reduce.transport.handshake import BulkPlane
 from map_reduce.workers.frames import Ended, Ready, Report, framed
 
 CORPUS = Path(__file__).parent / "corpus"

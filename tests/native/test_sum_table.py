@@ -192,7 +192,7 @@ def test_partitions_are_those_of_pythons_hash(keys, partitions):
     for key in keys:
         expected[hash((key,)) % PRIMES[0] % partitions].append(key)
     found = [
-        [k for data in some for k in pickle.loads(data)[0]] for some in pieces_of(table, partitions)
+        [k for data in part for k in pickle.loads(data)[0]] for part in pieces_of(table, partitions)
     ]
     assert (found if partitions > 1 else [keys]) == expected
 
@@ -214,7 +214,7 @@ def test_sums_pickled_by_one_table_are_added_by_another(
     assert table.add(pairs) is None
     assert into.add(others) is None
     data = list(chain(*pieces_of(table, partitions, most, most_bytes)))
-    assert all(into.merge(some) is None for some in data)
+    assert all(into.merge(part) is None for part in data)
     assert dict(items_of(into)) == sums_of(others + pairs)
     assert len(data) >= len(table) / most
 
@@ -401,7 +401,7 @@ def test_unsuitable_arguments_are_left_alone_or_refused():
     for partitions, prime in ((0, 7), (1, 0), (2**32, 7)):
         with pytest.raises(ValueError, match="at least"):
             table.deal(partitions, prime)
-    with pytest.raises(ValueError, match="16 bytes"):
+    with pytest.raises(ValueError, match="16 random bytes"):
         loops.Table(b"short", False)
     assert new_table().group([("a", 1)]) == 0, "it has sums"
     assert new_table(counts=True).group(iter([("a", 1)])) == 0
@@ -443,7 +443,7 @@ def test_signals_are_handled_however_many_pairs_there_are(interrupt):
     assert 1 < items_of(table)[0][1] < 10**6
 
 
-def test_other_threads_have_their_turn():
+def test_other_threads_can_run():
     ran: list[None] = []
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))

@@ -1,10 +1,12 @@
+"""The finger table: which starts are looked up, and which owners are kept."""
+
 from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance
-from map_reduce.ring.member import Fingers
+from map_reduce.ring.fingers import Fingers
 
 CROWD = [Member(Address("peer", port), 1) for port in range(64)]
 

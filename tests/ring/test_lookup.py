@@ -1,3 +1,5 @@
+"""Lookups find the owner, also if members on the way are dead."""
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -10,7 +12,7 @@ from small_ring import SmallRing, settled
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message, No, Route
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
-from map_reduce.ring.lookup import ASKS_MAX, NAMED_MAX, lookup
+from map_reduce.ring.lookup import ASKS_MAX, LISTED_FAILURES_MAX, lookup
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
@@ -119,7 +121,7 @@ def test_an_owner_that_few_know_is_found_through_the_one_behind_it() -> None:
     assert perform(lookup(b.me.identifier, [a.me.address]), ring.ask)[0] == b.me
 
 
-def test_no_answer_names_who_was_asked_and_why() -> None:
+def test_a_failed_lookup_names_the_members_asked_and_their_errors() -> None:
     ring = SmallRing()
     outside = ring.new(Address("outside", 1))
     gone = Address("gone", 2)
@@ -130,7 +132,7 @@ def test_no_answer_names_who_was_asked_and_why() -> None:
     assert "; outside:1 is not in the ring" in text
 
 
-def test_nobody_to_ask_is_said_plainly() -> None:
+def test_a_lookup_without_addresses_has_a_clear_error() -> None:
     with pytest.raises(Unreachable, match="no address is known"):
         perform(lookup(Identifier(7), []), SmallRing().ask)
 
@@ -156,9 +158,9 @@ def test_a_reply_that_is_no_route_counts_as_a_failure() -> None:
 
 def test_a_lookup_that_fails_names_some_members_and_the_number_of_others() -> None:
     gone = [Address("gone", port) for port in range(1, 21)]
-    with pytest.raises(Unreachable, match=rf"; and {20 - NAMED_MAX} more") as caught:
+    with pytest.raises(Unreachable, match=rf"; and {20 - LISTED_FAILURES_MAX} more") as caught:
         perform(lookup(identifier_of("some key"), gone), SmallRing().ask)
-    assert str(caught.value).count("gone:") == NAMED_MAX
+    assert str(caught.value).count("gone:") == LISTED_FAILURES_MAX
     with pytest.raises(Unreachable) as caught:
         perform(lookup(identifier_of("some key"), gone[:1]), SmallRing().ask)
     assert "more" not in str(caught.value)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.ring.lookup import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, Placement
 
 
 def members(count):
@@ -47,7 +47,7 @@ def fullest(ring, choices, blocks=8000):
     return max(placement.loads.values()) * len(ring) / blocks
 
 
-def test_choices_even_out_what_nodes_own():
+def test_choices_balance_the_load_of_owners():
     ring = members(100)
     one, two, four = (fullest(ring, choices) for choices in (1, 2, CHOICES))
     assert one > 3

@@ -1,3 +1,5 @@
+"""A survey lists the members of a ring in order."""
+
 from __future__ import annotations
 
 import pytest
@@ -5,7 +7,8 @@ from small_ring import SmallRing, settled
 
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.lookup import majority, replica_group, survey
+from map_reduce.ring.placement import majority, replica_group
+from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
@@ -37,7 +40,7 @@ def test_a_survey_goes_on_past_the_dead() -> None:
     assert {member.address for member in found} >= set(ring.up)
 
 
-def test_a_survey_that_nobody_answers_says_so() -> None:
+def test_a_survey_without_answers_raises() -> None:
     ring = SmallRing()
     ring.new(ADDRESSES[0])
     with pytest.raises(Unreachable, match=r"; gone:1 does not answer; .* is not in the ring"):

@@ -16,8 +16,8 @@ from map_reduce.records.replica import OwnReplica
 from map_reduce.records.service import Records
 from map_reduce.records.steps import grant
 from map_reduce.records.store import MemoryRecordStore, RecordStore
+from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import MonotonicClock
 
 GONE_AFTER_S = 30.0
 STEP_S = 3.0

@@ -18,10 +18,11 @@ from certificate_folders import make_folder
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.credentials import BulkPlane, Certificates
+from map_reduce.transport.credentials import Certificates
+from map_reduce.transport.handshake import BulkPlane
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import ConnectionLimits
-from map_reduce.transport.wire import Role
+from map_reduce.transport.roles import Role
 
 PATIENCE_S = 30.0
 ANYWHERE = Address("127.0.0.1", 0)
@@ -83,7 +84,7 @@ def test_causes_are_in_the_text(client: PyroTransport) -> None:
         client.call(address, PING, PATIENCE_S)
 
 
-def test_a_node_that_cannot_answer_yet_keeps_nobody_waiting(
+def test_a_node_refuses_connections_until_it_serves(
     client: PyroTransport, transport: Transports
 ) -> None:
     starting = transport()
@@ -365,7 +366,7 @@ def test_it_is_pyro4_a_plain_proxy_can_call_a_node(transport: Transports, tmp_pa
 import Pyro4, Pyro4.util
 from map_reduce.messages import Ping, Request
 from map_reduce.transport import wire
-from map_reduce.transport.channel import (
+from map_reduce.transport.frame_body import (
     GREETING_HEAD, SERIALIZER_ID, call_head, read_greeting, read_result
 )
 class Opaque(Pyro4.util.SerializerBase):

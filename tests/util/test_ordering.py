@@ -61,7 +61,7 @@ def by_comparing(one, other):
 
 @few
 @given(values_of_a_kind)
-def test_it_is_total_and_what_sorting_goes_by(values):
+def test_the_order_is_total_and_sorting_follows_it(values):
     for one in values:
         assert not less(one, one)
         for other in values:
@@ -77,8 +77,8 @@ def test_it_is_total_and_what_sorting_goes_by(values):
 @given(values_of_a_kind, st.integers())
 def test_the_order_of_two_does_not_depend_on_the_others(values, seed):
     ordered = in_order(values)
-    some = random.Random(seed).sample(range(len(ordered)), len(ordered) // 2)
-    part = [ordered[at] for at in sorted(some)]
+    chosen = random.Random(seed).sample(range(len(ordered)), len(ordered) // 2)
+    part = [ordered[at] for at in sorted(chosen)]
     assert list(map(id, in_order(part))) == list(map(id, part))
 
 

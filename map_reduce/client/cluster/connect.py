@@ -10,7 +10,7 @@ from map_reduce.errors import (
 )
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Access, connect_found
-from map_reduce.util.environment import ADDRESS_VARIABLE
+from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
 def open_cluster(

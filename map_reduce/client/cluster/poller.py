@@ -27,7 +27,7 @@ from map_reduce.messages import (
     ReleaseJob,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.session.cluster import Access
 
 LATER_S, LATER_S_MAX = 0.02, 0.5

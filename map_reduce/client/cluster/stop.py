@@ -25,7 +25,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.discovery import remove_cluster_file
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import cluster_file_path
+from map_reduce.util.user_folders import cluster_file_path
 
 STOP_S_MAX = 30.0
 """Nodes that store data first hand over as much as they can."""

@@ -21,7 +21,7 @@ from map_reduce.messages import (
     ENDED,
 )
 from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, look
-from map_reduce.util.environment import scripts_folder
+from map_reduce.util.user_folders import scripts_folder
 
 SEEN_MAX = 200
 """Jobs that are remembered after their script has ended."""

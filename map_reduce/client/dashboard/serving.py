@@ -20,7 +20,7 @@ from map_reduce.client.dashboard.sources import ClusterShown
 from map_reduce.errors import NoNodeError
 from map_reduce.server.status_file import command_here
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import ADDRESS_VARIABLE, state_folder
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, state_folder
 
 LAST_WORDS_S_MAX = 2.5
 """How long an ending program waits for open pages to fetch the end of its jobs."""

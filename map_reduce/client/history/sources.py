@@ -24,8 +24,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Access
-from map_reduce.util.environment import history_folder
 from map_reduce.util.redaction import redact_links
+from map_reduce.util.user_folders import history_folder
 
 ASKED_MAX = 3
 """Nodes that are asked for a list, because a node that has just started may lack some jobs."""

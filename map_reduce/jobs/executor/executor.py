@@ -56,7 +56,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.transport import Clock
-from map_reduce.transport.peers import answer_each
+from map_reduce.transport.batching import answer_each
 from map_reduce.util.lazy import Log
 from map_reduce.workers.protocol import Assignment, Made, WorkerPool
 

@@ -34,8 +34,8 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
-from map_reduce.util.fs import remove
 from map_reduce.util.lazy import Log
+from map_reduce.util.scratch import remove
 
 log = Log(__name__)
 

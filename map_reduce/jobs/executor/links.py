@@ -10,7 +10,7 @@ import threading
 
 from map_reduce.jobs.executor.fetch_window import FetchWindow
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.threads import LaneCall, Lanes
+from map_reduce.transport.lanes import LaneCall, Lanes
 
 THREADS_MAX = 12
 """The number of requests under way in all. Each holds one reply in memory."""

@@ -21,7 +21,7 @@ from map_reduce.messages import (
     StartAttempt,
     names,
 )
-from map_reduce.ring.lookup import CHOICES
+from map_reduce.ring.placement import CHOICES
 from map_reduce.workers.protocol import Made
 
 INLINE_RESULT_BYTES_MAX = 8 << 10

@@ -31,8 +31,8 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.transport.batching import AnswerHeard
 from map_reduce.transport.effects import Ask
-from map_reduce.transport.peers import AnswerHeard
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

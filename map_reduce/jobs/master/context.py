@@ -16,7 +16,7 @@ from map_reduce.jobs.steps import Crew, Driver, Steps, tell
 from map_reduce.messages import EndJob, Order, PastJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
-from map_reduce.transport.peers import AnswerHeard
+from map_reduce.transport.batching import AnswerHeard
 from map_reduce.transport.threads import run_guarded
 
 
@@ -32,7 +32,7 @@ class Self(Protocol):
 
 
 class OrderPost(Protocol):
-    """Sends orders in batches, as :class:`~map_reduce.transport.peers.Post` does."""
+    """Sends orders in batches, as :class:`~map_reduce.transport.batching.Post` does."""
 
     def put(self, peer: Address, key: Hashable, item: Order, heard: AnswerHeard) -> None: ...
 

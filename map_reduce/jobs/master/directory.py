@@ -13,7 +13,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.lookup import survey
+from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.util.lazy import Log
 

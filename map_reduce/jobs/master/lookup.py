@@ -7,7 +7,7 @@ from map_reduce.jobs.steps import Steps
 from map_reduce.messages import ENDED, Busy, GetJob, JobOver, JobStatus, NoJob
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.records.steps import FindOwners
-from map_reduce.ring.lookup import replica_group
+from map_reduce.ring.placement import replica_group
 from map_reduce.transport.effects import Ask
 
 NO_PARTS = 1 << 40

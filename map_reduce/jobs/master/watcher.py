@@ -49,8 +49,8 @@ from map_reduce.messages import (
     WatchJobs,
     names,
 )
-from map_reduce.messages.blocks import RecordState
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
+from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease, remarked
 from map_reduce.records.record import Birth, Record
 from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord

@@ -40,7 +40,7 @@ from map_reduce.jobs.scheduling.stored import Ending
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.work import DOUBTFUL_MAX, furthest
+from map_reduce.messages.tally import DOUBTFUL_MAX, furthest
 
 KNOWN_BAD_MAX = 100
 """How many input records of one task can end attempts. Each costs an attempt."""

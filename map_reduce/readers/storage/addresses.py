@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
-from map_reduce.messages.work import Storage
+from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import file_status, store_errors, table_folders, time_limits
 from map_reduce.readers.storage import store as storage_store
 from map_reduce.readers.storage.content_encoding import decode_content

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from map_reduce.messages.work import Storage
+from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import time_limits
 from map_reduce.readers.storage.file_systems import file_system_class, open_file_system
 from map_reduce.readers.storage.hdfs import SCHEMES, as_builtin_error

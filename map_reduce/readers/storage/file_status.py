@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.errors import InputError
-from map_reduce.messages.work import Storage, TextFormat
+from map_reduce.messages.splits import Storage, TextFormat
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.storage import s3
 from map_reduce.readers.storage.connections import decode_options

@@ -9,7 +9,7 @@ import stat
 import zlib
 
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.util.redaction import redact_argument
 
 TAIL_BYTES = 256

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.messages.work import FileText
+from map_reduce.messages.splits import FileText
 from map_reduce.readers.storage.connections import PendingRequest
 from map_reduce.readers.storage.remote import store_of
 from map_reduce.readers.storage.store_errors import vanished_error

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.messages.work import FileText, Rows, Storage, TextFormat
+from map_reduce.messages.splits import FileText, Rows, Storage, TextFormat
 from map_reduce.readers.kinds import kind_of
 from map_reduce.readers.storage.connections import connections_for
 from map_reduce.readers.storage.content_encoding import PIECE_BYTES, decode_content, needs_decoding

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from map_reduce.errors import InputError, InputMissingError
-from map_reduce.messages.work import FileText, Storage
+from map_reduce.messages.splits import FileText, Storage
 from map_reduce.readers.storage import time_limits
 from map_reduce.readers.storage.connections import PendingRequest, StoreConnections
 from map_reduce.readers.storage.file_status import StoredFile, status_from_info

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError, shortened
-from map_reduce.messages.work import Storage
+from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import s3, time_limits
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.hdfs import plain_message

@@ -10,7 +10,7 @@ import re
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputMissingError
-from map_reduce.messages.work import FileText, Storage
+from map_reduce.messages.splits import FileText, Storage
 from map_reduce.readers.storage import time_limits
 from map_reduce.readers.storage.connections import PendingRequest
 from map_reduce.readers.storage.content_encoding import decode_content, parse_encodings

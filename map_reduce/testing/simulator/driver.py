@@ -18,13 +18,8 @@ from map_reduce.jobs.steps import (
 from map_reduce.messages import (
     BlockRef,
 )
-from map_reduce.messages.blocks import (
-    GetRecord,
-    GetReplica,
-    RecordHeld,
-    ReplicaIs,
-)
 from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
 from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
 from map_reduce.records.steps import (
     ChangeRecord,

@@ -43,11 +43,7 @@ from map_reduce.messages import (
     ReportAttempts,
     StartAttempt,
 )
-from map_reduce.messages.blocks import (
-    Replica,
-)
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.paxos import Acceptor, Persist, Proposer
 from map_reduce.server.job_handlers import JobsHere, Round
@@ -60,8 +56,8 @@ from map_reduce.testing.simulator.world import (
     VirtualProcess,
 )
 from map_reduce.transport import Ask
+from map_reduce.transport.batching import AnswerHeard, Outbox
 from map_reduce.transport.effects import Sleep
-from map_reduce.transport.peers import AnswerHeard, Outbox
 
 RESULT_TTL_S = 3600.0
 REPLICAS = 5

@@ -32,10 +32,8 @@ from map_reduce.messages import (
     Done,
     OutputPart,
 )
-from map_reduce.messages.blocks import (
-    RecordState,
-)
 from map_reduce.messages.identifiers import Address
+from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster

@@ -39,7 +39,8 @@ from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
 from map_reduce.execution.work_stealing import LOOK_AFTER_S
 from map_reduce.messages.work import Failed, MapOutput, Outcome, ReduceOutput, Rest, Sampled
 from map_reduce.pickling import HERE, arrival
-from map_reduce.util.machine import frame_of, signal_at_end
+from map_reduce.util.descriptors import signal_at_end
+from map_reduce.util.gc_pause import frame_of
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker

@@ -33,7 +33,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from map_reduce.util.machine import signal_at_end
+from map_reduce.util.descriptors import signal_at_end
 from map_reduce.workers.forkserver_protocol import (
     BORN,
     ENDED,
