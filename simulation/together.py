@@ -48,13 +48,7 @@ from map_reduce.testing.simulator.cluster import SimulatedCluster
 from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.node import JobService
 from map_reduce.testing.simulator.plan import Act, JobPlan
-from map_reduce.testing.simulator.world import (
-    SECOND_US,
-    Draws,
-    Host,
-    VirtualProcess,
-    in_silence,
-)
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, VirtualProcess, in_silence
 from map_reduce.transport import Ask, Procedure, refusal, translated
 from map_reduce.transport.effects import AskAll, Sleep
 from simulation import command

@@ -15,9 +15,10 @@ from map_reduce.errors import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
-from map_reduce.records.paxos import Record, may_become_quorum
-from map_reduce.records.record import Birth
-from map_reduce.session.cluster import Access, Hearing
+from map_reduce.records.quorums import may_become_quorum
+from map_reduce.records.record import Birth, Record
+from map_reduce.session.cluster import Access
+from map_reduce.session.waiter import Hearing
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

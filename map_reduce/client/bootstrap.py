@@ -112,7 +112,7 @@ def _discover(address: str | None) -> Found | None:
 
 def _is_a_task() -> bool:
     """Whether this is a worker process for which no cluster was named."""
-    from map_reduce.pickling.rebuild import HERE
+    from map_reduce.pickling.process_state import HERE
 
     return HERE.is_worker and not os.environ.get(ADDRESS_VARIABLE)
 

@@ -34,7 +34,8 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.session.cluster import Access, Hearing
+from map_reduce.session.cluster import Access
+from map_reduce.session.waiter import Hearing
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

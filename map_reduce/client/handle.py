@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history.logs import LogLine
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results import destinations, save
-    from map_reduce.writers import arrow, arrow_arrays, text
+    from map_reduce.writers import arrow, formats, pandas_frames
 else:  # a small job that succeeds needs none of these
     explain = Late("map_reduce.client.explain")
     interrupts = Late("map_reduce.client.interrupts")
@@ -51,8 +51,8 @@ else:  # a small job that succeeds needs none of these
     destinations = Late("map_reduce.client.results.destinations")
     save = Late("map_reduce.client.results.save")
     arrow = Late("map_reduce.writers.arrow")
-    arrow_arrays = Late("map_reduce.writers.arrow_arrays")
-    text = Late("map_reduce.writers.text")
+    pandas_frames = Late("map_reduce.writers.pandas_frames")
+    formats = Late("map_reduce.writers.formats")
 
 log = Log(__name__)
 
@@ -298,7 +298,7 @@ class JobHandle(InRing):
         them, it has the type ``Int64``.
         """
         table = self.to_arrow(names, timeout_s)
-        return arrow_arrays.to_pandas(table)
+        return pandas_frames.to_pandas(table)
 
     def stream(self, timeout_s: float | None = None) -> Iterator[tuple[Any, Any]]:
         """Wait for the end of the job, and yield each key with the value that reduce returned for
@@ -359,7 +359,7 @@ class JobHandle(InRing):
             MapReduceError: others, as :meth:`stream` does.
         """
         if format:
-            text.check_format(format)
+            formats.check_format(format)
         destination = destinations.place_of(folder, storage_options)
         destination.check()
         status = self._await_unfetched(timeout_s)

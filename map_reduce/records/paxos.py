@@ -80,6 +80,8 @@ import msgspec
 
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import Message, No
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.names import NamesByJob
 from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,

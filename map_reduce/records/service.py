@@ -36,6 +36,7 @@ from typing import Any, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message, names
+from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.messages.records import (
     AcceptRecord,
     Config,

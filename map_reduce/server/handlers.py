@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.blocks.anti_entropy import Deletions
+from map_reduce.blocks.deletions import Deletions
 from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import BlockMissingError, MapReduceError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.history.entries import past_of_record
 from map_reduce.jobs.history.store import History
-from map_reduce.records.service import OwnReplica
+from map_reduce.records.replica import OwnReplica
 from map_reduce.util.lazy import Log
 
 log = Log(__name__)

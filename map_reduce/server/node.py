@@ -82,6 +82,7 @@ from map_reduce.messages import (
     WrongCluster,
     identifier_bytes,
 )
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
 from map_reduce.records.parallel import Parallel
 from map_reduce.records.paxos import FORGET_INTERVAL_S

@@ -2,6 +2,7 @@
 
 Nodes and clients talk over Pyro4. A node in a script needs no network (``server/standalone.py``)::
 
+    effects.py           what procedures yield to ask nodes or to wait
     peers.py             ask nodes, and turn refusals into errors
       deadlines.py         longer timeouts under load
       batching.py          small requests in batches

@@ -77,7 +77,7 @@ def _without_wins(original: Callable[..., Any]) -> Callable[..., Any]:
 def _first_only(original: Callable[..., Any]) -> Callable[..., Any]:
     def take(self: Any) -> Any:
         batch = original(self)
-        return batch and peers.PeerBatch(batch.peer, batch.items[:1])
+        return batch and batching.PeerBatch(batch.peer, batch.items[:1])
 
     return take
 

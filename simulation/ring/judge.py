@@ -27,7 +27,7 @@ from map_reduce.ring.invariants import (
     ring_of,
     rings,
 )
-from map_reduce.ring.member import Fingers, RingMember
+from map_reduce.ring.member import RingMember
 from simulation.ring.plan import Settings
 from simulation.ring.settled import Circle, fill_fingers, has_fingers
 from simulation.verdict import Violation

@@ -13,7 +13,8 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
 from map_reduce.ring.detector import Detector
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, Sleep, VirtualProcess, World
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, VirtualProcess, World
+from map_reduce.transport.effects import Sleep
 from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import Settings

@@ -23,7 +23,7 @@ from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.workers.pool.spawner import HAS_TEMPLATES
+from map_reduce.workers.interpreter import HAS_TEMPLATES
 
 pytestmark = pytest.mark.long
 

@@ -38,12 +38,13 @@ from worker_orders import (
 )
 
 from map_reduce.util.machine import MemoryRoom, Room, memory_of
+from map_reduce.workers import interpreter
 from map_reduce.workers.child.forkserver import _Worker
 from map_reduce.workers.pool import forkserver_client, handle, idle, spawner
 from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
-pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not interpreter.HAS_TEMPLATES, reason="none on this system")
 
 
 @contextmanager
@@ -243,7 +244,7 @@ def test_without_a_fork_server_each_worker_is_an_interpreter(
 
 
 def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spawner, "HAS_TEMPLATES", False)
+    monkeypatch.setattr(interpreter, "HAS_TEMPLATES", False)
     with process_pool(scratch) as pool:
         for die, how in (
             (lambda: os._exit(3), "exited with status 3"),
@@ -272,7 +273,7 @@ def test_workers_with_interpreters_of_their_own_are_watched_too(
     def fill(index: int, item: int) -> list[tuple[str, int]]:
         return [("filled", len([b"x" * (1 << 20) for _ in range(item)]))]
 
-    monkeypatch.setattr(spawner, "HAS_TEMPLATES", False)
+    monkeypatch.setattr(interpreter, "HAS_TEMPLATES", False)
     monkeypatch.setattr(spawner, "MemoryRoom", Filling)
     with process_pool(scratch) as pool:
         assert run(pool, fill, [20]) == {"filled": [20]}

@@ -29,12 +29,13 @@ from worker_orders import (
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, ownership, process_settings, process_state
 from map_reduce.shipping.bundle import _begun_by
+from map_reduce.workers import interpreter
 from map_reduce.workers.frames import Imported
 from map_reduce.workers.launch import Launch
 from map_reduce.workers.pool import forkserver_client, spawner
 from map_reduce.workers.protocol import JobKey
 
-pytestmark = pytest.mark.skipif(not spawner.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not interpreter.HAS_TEMPLATES, reason="none on this system")
 
 
 def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:

@@ -11,7 +11,7 @@ import signal
 from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.encoding_detection import LOOK_BYTES, look
 from map_reduce.readers.kinds import kind_of
-from map_reduce.readers.lines import line_ends
+from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.storage.compression import packing_of
 from map_reduce.readers.storage.local import OpenFile, ending_of, last_bytes, unreadable
 from map_reduce.util.lazy import Log

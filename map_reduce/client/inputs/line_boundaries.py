@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING
 from map_reduce.errors import InputChangedError
 from map_reduce.messages import TextFormat
 from map_reduce.readers.kinds import kind_of
-from map_reduce.readers.line_endings import LineEnds, lines_backwards
-from map_reduce.readers.lines import line_ends
+from map_reduce.readers.line_endings import LineEnds, line_ends, lines_backwards
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.server.configs import processors
 from map_reduce.util.lazy import Log

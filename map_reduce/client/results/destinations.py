@@ -20,9 +20,9 @@ from map_reduce.writers.formats import split_format
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage import hdfs as storage_hdfs
-    from map_reduce.readers.storage import remote
+    from map_reduce.readers.storage import store
 else:  # most results are saved in a folder
-    remote = Late("map_reduce.readers.storage.remote")
+    store = Late("map_reduce.readers.storage.store")
     storage_hdfs = Late("map_reduce.readers.storage.hdfs")
 
 _FORMATS_BY_SUFFIX = {
@@ -57,7 +57,7 @@ def place_of(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return InFolder(Path(path))
-    if path.partition("://")[0].lower() not in (*remote.OBJECT_STORES, *storage_hdfs.SCHEMES):
+    if path.partition("://")[0].lower() not in (*store.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"

@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     import tempfile
     from concurrent import futures
 
-    from map_reduce.readers.storage import hdfs, remote
+    from map_reduce.readers.storage import hdfs, remote, store_errors
 else:  # most results are saved in a folder
     shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
     remote = Late("map_reduce.readers.storage.remote")
+    store_errors = Late("map_reduce.readers.storage.store_errors")
     hdfs = Late("map_reduce.readers.storage.hdfs")
 
 log = Log(__name__)
@@ -58,7 +59,7 @@ class InStore:
         self._address = address
         self._display_name = redact_address(address)
         self._format_error = partial(
-            remote.explained, storage=Storage(options=options), address=address
+            store_errors.explained, storage=Storage(options=options), address=address
         )
         try:
             store = remote.store_of(address, Storage(options=options))

@@ -18,10 +18,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.record import Birth
 from map_reduce.testing.simulator.work import SimulatedWork
-from map_reduce.testing.simulator.world import (
-    VirtualProcess,
-    World,
-)
+from map_reduce.testing.simulator.world import VirtualProcess, World
 
 
 class BegunAttempt(msgspec.Struct):

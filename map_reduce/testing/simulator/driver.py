@@ -32,12 +32,7 @@ from map_reduce.records.steps import (
     RecordSteps,
     SeeReplicas,
 )
-from map_reduce.testing.simulator.world import (
-    TIMEOUT_S,
-    Draws,
-    Host,
-    VirtualProcess,
-)
+from map_reduce.testing.simulator.world import TIMEOUT_S, Draws, Host, VirtualProcess
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import AskAll, Sleep
 

@@ -43,6 +43,8 @@ from map_reduce.messages import (
     ReportAttempts,
     StartAttempt,
 )
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.paxos import Acceptor, Persist, Proposer
@@ -50,11 +52,7 @@ from map_reduce.server.job_handlers import JobsHere, Round
 from map_reduce.testing.simulator.cluster import SimulatedCluster
 from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.pool import SimulatedPool
-from map_reduce.testing.simulator.world import (
-    Draws,
-    Host,
-    VirtualProcess,
-)
+from map_reduce.testing.simulator.world import Draws, Host, VirtualProcess
 from map_reduce.transport import Ask
 from map_reduce.transport.batching import AnswerHeard, Outbox
 from map_reduce.transport.effects import Sleep

@@ -14,10 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from map_reduce.testing.simulator.world import (
-    SECOND_US,
-    Draws,
-)
+from map_reduce.testing.simulator.world import SECOND_US, Draws
 
 P = TypeVar("P", bound="ActPlan")
 

@@ -17,11 +17,7 @@ from map_reduce.messages import (
     WholeWork,
 )
 from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
-from map_reduce.testing.simulator.world import (
-    Draws,
-    Host,
-    VirtualProcess,
-)
+from map_reduce.testing.simulator.world import Draws, Host, VirtualProcess
 from map_reduce.transport.effects import Sleep
 from map_reduce.workers.protocol import Assignment, Made, matches
 

@@ -40,13 +40,7 @@ from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
 from map_reduce.testing.simulator.node import SimulatedNode
 from map_reduce.testing.simulator.plan import TROUBLE_S, JobFault, JobPlan
 from map_reduce.testing.simulator.work import SimulatedWork
-from map_reduce.testing.simulator.world import (
-    SECOND_US,
-    Draws,
-    Network,
-    World,
-    in_silence,
-)
+from map_reduce.testing.simulator.world import SECOND_US, Draws, Network, World, in_silence
 
 PATIENCE_S = 60.0
 
