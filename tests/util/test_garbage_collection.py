@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_SEARCH, not_collecting
+from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_COLLECTION, not_collecting
 
 
 class Knot:
@@ -51,11 +51,11 @@ def test_garbage_that_was_made_meanwhile_is_found_later():
 @pytest.mark.parametrize("made", [10, MANY_OBJECTS + 10])
 def test_garbage_does_not_pile_up_in_a_program_that_uses_it_again_and_again(made):
     knots = weakref.WeakSet()
-    for _ in range(2 * USES_PER_SEARCH):
+    for _ in range(2 * USES_PER_COLLECTION):
         knots.update(Knot() for _ in range(20))
         with not_collecting():
             assert len([[] for _ in range(made)]) == made
-    assert len(knots) <= 20 * USES_PER_SEARCH
+    assert len(knots) <= 20 * USES_PER_COLLECTION
 
 
 def test_frozen_objects_stay_frozen():
