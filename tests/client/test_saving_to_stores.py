@@ -15,6 +15,7 @@ from loopback_only import loopback_only, refusing
 from store_servers import SECRET, S3Server, nothing_kept, s3_server
 
 from map_reduce.client.results import object_store
+from map_reduce.client.results import object_store
 from map_reduce.client.results import save as saving
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
@@ -112,7 +113,7 @@ def test_concurrent_saves_to_one_place_are_refused(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.put("out/.saving", json.dumps(["a.txt"]).encode())
-    monkeypatch.setattr(saving.time, "sleep", lambda seconds: s3.put("out/a.txt", b"x"))
+    monkeypatch.setattr(object_store.time, "sleep", lambda seconds: s3.put("out/a.txt", b"x"))
     with pytest.raises(OutputError, match="results are already being saved in s3://books/out"):
         saved(s3)
     assert len(stored_objects(s3)) == 2

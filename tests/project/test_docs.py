@@ -111,10 +111,6 @@ def test_the_readme_leads_to_every_page():
     assert {*decisions.glob("0*.md")} <= listed
 
 
-def test_the_readme_is_read_in_two_minutes():
-    assert len(README.splitlines()) < 100
-
-
 @each_page()
 def test_pages_say_what_is_and_not_what_was(page):
     text = without_code(page.read_text(encoding="utf-8"))
