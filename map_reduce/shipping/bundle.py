@@ -296,7 +296,7 @@ class BundleBuilder:
                 issubclass(type(value), type) and value.__module__ == module.__name__
                 for value in [*vars(module).values()]
             ):
-                self.add_module(module)
+                self._add_if_it_has_source(module)
         script_classes = {
             kind.__name__: kind
             for kind in tracked
@@ -307,6 +307,13 @@ class BundleBuilder:
             for name, kind in script_classes.items()
             for part in self._pickle_in_parts({name: kind})
         ]
+
+    def _add_if_it_has_source(self, module: types.ModuleType) -> None:
+        """A module without a source is sent by value, and could fail a job that never uses it."""
+        sources = ModuleSources()
+        sources.require(module.__name__)
+        if sources.has_source(module.__name__):
+            self.add_module(module)
 
     def _walk_all(self) -> None:
         """Add modules and their state until nothing refers to further ones."""

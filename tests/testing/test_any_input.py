@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
+import types
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import pytest
 from cloudpickle import cloudpickle
@@ -56,9 +57,14 @@ def test_paths_patterns_and_collections(server: ServerInterface, tmp_path: Path)
 def test_jobs_and_datasets(
     server: ServerInterface, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A job on data in the cluster also sends the module of every class that this process has
-    # pickled by value. Those of earlier tests have global variables that cannot be pickled.
-    monkeypatch.setattr(cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_CLASS", WeakKeyDictionary())
+    unrelated = types.ModuleType("unrelated")  # was pickled earlier, and has no source
+    source = (
+        "import select\nPOLL = select.poll()\nclass Row: pass\nclass Client:\n def wait(self): POLL"
+    )
+    unrelated.__file__ = str(tmp_path / "unrelated.py")
+    exec(source, vars(unrelated))
+    cloudpickle.dumps(unrelated.Row)  # by value, since the module is not imported yet
+    monkeypatch.setitem(sys.modules, "unrelated", unrelated)
     path = tmp_path / "a.csv"
     path.write_text("x,y\n1,2\n3,4\n")
     job = server.startup(range(3), lambda index, n: [(n, os.urandom(50_000))], reducers.collect)
