@@ -11,23 +11,6 @@ this code itself has a defect.
 
 A whole job in one task uses the same segments as any other. So a function that works on three lines
 also works on three million: keys and values must pickle, and reduce gets copies.
-
-**Bad records** can be left out if the job allows it. An attempt starts like any other, so
-``on_bad_record`` costs nothing until a record fails. Then the attempt starts over with the classes
-here. They call user code for one record at a time, and take either all of its results or none, so a
-record that fails half way leaves no pair and no count. Keys are grouped record by record, and in a
-job that sorts they are compared with themselves. So a key whose own methods raise is found at its
-record. If it raises only next to other keys, it is found at the record that brings them together,
-if both are in one dict.
-
-These are left out: a record whose map raises or returns something other than pairs, or whose keys
-are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
-file, or the rest of one, that cannot be read; a key whose reduce raises or returns something that
-does not pickle; and records and keys that have ended earlier attempts with their processes, which
-are not even read (``Skipping.known``). A fault of the node, such as a missing package, leaves out
-nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
-
-If a combiner raises for some values, nothing is left out: reduce gets the values as they are.
 """
 
 from __future__ import annotations
@@ -35,13 +18,12 @@ from __future__ import annotations
 import gc
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from map_reduce.counters import counting, pausing, telling
 from map_reduce.errors import (
@@ -51,8 +33,8 @@ from map_reduce.errors import (
     MapReduceError,
     ReduceError,
 )
-from map_reduce.execution.bad_records import Guard, GuardedMapSide, GuardedReduceSide
-from map_reduce.execution.batches import Batch, batches_of, lumps_of, name_of, origin_of
+from map_reduce.execution.bad_records import Guard
+from map_reduce.execution.batches import Batch, batches_of, name_of, origin_of
 from map_reduce.execution.doubts import UnconfirmedRecords
 from map_reduce.execution.failures import (
     Stopped,
@@ -67,35 +49,19 @@ from map_reduce.execution.failures import (
 from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import (
     LoadedFunctions,
-    adds_up,
     prepare,
-    reduces_by_adding,
-    unformatted,
-)
-from map_reduce.execution.map.builtin_maps import NotReadyMade, ReadySide, is_ready_made
-from map_reduce.execution.map.collectors import NotSums, SumSide, goes_by_pairs, pair_side_of
-from map_reduce.execution.map.mapper import (
-    MapSide,
-    NotPlain,
 )
 from map_reduce.execution.map.output import MapOutputWriter
-from map_reduce.execution.map.replay_buffer import Remembering, remembering
 from map_reduce.execution.map.sort_sample import sample_bounds
+from map_reduce.execution.map.task import MappedSplit, MapTask
 from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.mergers import (
-    PairReduceSide,
-    SumReduceSide,
-    TotalsReduceSide,
-    adds_totals,
-)
 from map_reduce.execution.reduce.output import writer_for
-from map_reduce.execution.reduce.reducer import ReduceSide
+from map_reduce.execution.reduce.reducer import ReduceTask
 from map_reduce.execution.shuffle.keys import KeyFault, fault_of
 from map_reduce.execution.shuffle.memory import Gauge, MemoryGauge, bound_of
 from map_reduce.execution.shuffle.ranges import RangePartitioner, Unsortable
-from map_reduce.execution.shuffle.segments import as_sums
 from map_reduce.execution.shuffle.sources import Sources, UselessSources
-from map_reduce.execution.shuffle.spill import HeldPairs, Runs, Spiller, decoded_whole
+from map_reduce.execution.shuffle.spill import Runs, Spiller, decoded_whole
 from map_reduce.execution.work_stealing import Extent
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
@@ -203,9 +169,6 @@ def extent_of(work: Work) -> Extent:
     return Extent()
 
 
-Side = TypeVar("Side", bound=MapSide)
-
-
 class _Attempt:
     def __init__(
         self,
@@ -265,8 +228,7 @@ class _Attempt:
 
     def _run_guarded(self, guard: Guard) -> tuple[Outcome, Path | None]:
         """Start over, and leave out what cannot be processed."""
-        self._counted.clear()
-        self._tracker.begins_anew()
+        self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
         self._guard = guard
         made = self._run()
@@ -307,25 +269,23 @@ class _Attempt:
     def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
         ranges = RangePartitioner.loaded(work.bounds) if self._functions.sorts else None
         with self._spiller(work.partitions, ranges) as spiller:
-            side, segments = self._mapped(work, spiller)
-            return self._written(side, segments, spiller, work.partitions)
+            return self._written(self._map_split(work, spiller), spiller, work.partitions)
 
     def _written(
         self,
-        side: MapSide,
-        segments: Iterator[tuple[int, bytes]],
+        mapped: MappedSplit,
         spiller: Spiller,
         partitions: int,
     ) -> tuple[MapOutput, Path | None]:
         """Write the output of a map task."""
         sizes = [0] * partitions
         with closing(MapOutputWriter(self._output, self._small)) as output:
-            for partition, data in segments:
+            for partition, data in mapped.segments:
                 output.write(data)
                 sizes[partition] += len(data)
             path = output.finish()
         spilled = spiller.runs.bytes
-        counts = self._counts(side.records, side.bytes_in, spiller.values, sum(sizes), spilled)
+        counts = self._counts(mapped.records, mapped.bytes_in, spiller.values, sum(sizes), spilled)
         rest = self._tracker.extent.rest
         return MapOutput("", tuple(sizes), counts, self._tally(), rest), path
 
@@ -336,131 +296,59 @@ class _Attempt:
         with closing(Runs(self._output.with_name("mapped"), partitions)) as runs:
             yield Spiller(self._gauge, runs, ranges)
 
-    def _mapped(
-        self, work: MapWork | WholeWork, spiller: Spiller
-    ) -> tuple[MapSide, Iterator[tuple[int, bytes]]]:
-        """Map the split. Returns its segments, which are made on demand."""
-        if self._guard is not None:
-            is_bad = self._guard.is_bad_file
-            batches = batches_of(work.split, self._local.split, keep_bad=True, is_bad=is_bad)
-            given = work.split, batches, self._functions, self._tracker, self._note
-            guarded = GuardedMapSide(*given, spiller, self._guard)
-            groups = guarded.run()
-            return guarded, spiller.segments(groups, plain=not groups.irregular)
-        functions, memory = remembering(self._functions)
-        if self._functions.combine is not None and not adds_up(self._functions):
-            functions = self._functions  # there is only one way, which never starts over
-        side = partial(self._side, work=work, functions=functions, spiller=spiller)
-        try:
-            return self._mapped_quickly(work, spiller, side, memory)
-        finally:
-            memory.forget()
+    def _map_split(self, work: MapWork | WholeWork, spiller: Spiller) -> MappedSplit:
+        functions, tracker, block = self._functions, self._tracker, self._local.split
+        task = MapTask(work, block, functions, tracker, spiller, self._note, self._guard)
+        return task.run(on_restart=self._restart)
 
-    def _mapped_quickly(
-        self,
-        work: MapWork | WholeWork,
-        spiller: Spiller,
-        side_of: Callable[..., Any],
-        memory: Remembering,
-    ) -> tuple[MapSide, Iterator[tuple[int, bytes]]]:
-        unasked = self._functions.combine is None
-        again = isinstance(work, MapWork) and work.again
-        if adds_up(self._functions) and not (unasked and again):
-            if self._is_ready_made(work):
-                ready: ReadySide = side_of(ReadySide)
-                try:
-                    table = ready.run_table(lumps_of(work.split, self._local.split))
-                    return ready, _summed(spiller.segments(table), unasked)
-                except NotReadyMade:
-                    self._start_over(spiller, memory)
-            summing: SumSide = side_of(SumSide)
-            try:
-                sums = summing.run_sums()
-                return summing, _summed(spiller.segments(sums, listed=False), unasked)
-            except NotSums:
-                self._start_over(spiller, memory)  # continue in the ordinary way
-        by_pairs = isinstance(work, MapWork) and goes_by_pairs(self._functions)
-        side: MapSide = side_of(pair_side_of(self._functions) if by_pairs else MapSide)
-        held: HeldPairs | None = None
-        with suppress(NotPlain):
-            held = side.run()
-        if held is None:
-            self._start_over(spiller, memory)
-            side = side_of(MapSide)
-            side.plain = False
-            held = side.run()
-        return side, spiller.segments(held, plain=not side.groups.irregular)
-
-    def _is_ready_made(self, work: MapWork | WholeWork) -> bool:
-        """Whether text can be added up without a call for each line."""
-        whole = not isinstance(work, MapWork) or (work.first == 0 and work.last is None)
-        return whole and self._note is None and is_ready_made(self._functions)
-
-    def _start_over(self, spiller: Spiller, memory: Remembering) -> None:
-        spiller.forget()
-        if not memory.starts_over():
-            self._counted.clear()
-            self._tracker.begins_anew()
-
-    def _side(
-        self,
-        kind: type[Side],
-        work: MapWork | WholeWork,
-        functions: LoadedFunctions,
-        spiller: Spiller,
-    ) -> Side:
-        batches = batches_of(work.split, self._local.split)
-        return kind(work.split, batches, functions, self._tracker, self._note, spiller)
+    def _restart(self) -> None:
+        """Forget the task effects of the user's functions so far, which are called again."""
+        self._counted.clear()
+        self._tracker.begins_anew()
 
     def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:
         partitions = range(work.first_partition, work.last_partition)
         names = source_names(work)
         sources = Sources(self._local.sources, names, partitions)
-        with self._reduce_side() as side:
+        with self._reduce_task() as task:
             self._tracker.partitions_left = sources.filled
             for partition in partitions:
                 self._tracker.partitions_left -= sources.has(partition)
-                side.add(sources.segments(partition))
-            return self._finished(side, side.values_in, side.bytes_in, 0)
+                task.add(sources.segments(partition))
+            return self._finished(task, task.values_in, task.bytes_in, 0)
 
     def _whole(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:
         with self._spiller(work.partitions) as spiller:
-            mapped, segments = self._mapped(work, spiller)
+            mapped = self._map_split(work, spiller)
+            segments = mapped.segments
             if self._tracker.extent.rest is not None:  # other attempts have some of the same keys
-                return self._written(mapped, segments, spiller, work.partitions)
+                return self._written(mapped, spiller, work.partitions)
             if not spiller.runs.runs:  # there are few: make all of them, and then their copies
                 spiller.runs.partitions = 1
                 made = [data for _, data in segments]
-                mapped.groups.clear()
                 segments = ((0, data) for data in made)
-            with self._reduce_side() as side:
+            with self._reduce_task() as task:
                 for _, some in groupby(segments, itemgetter(0)):
-                    side.add(decoded_whole(data) for _, data in some)
+                    task.add(decoded_whole(data) for _, data in some)
                 spilled = spiller.runs.bytes
-                return self._finished(side, mapped.records, mapped.bytes_in, spilled)
+                return self._finished(task, mapped.records, mapped.bytes_in, spilled)
 
     @contextmanager
-    def _reduce_side(self) -> Iterator[ReduceSide]:
+    def _reduce_task(self) -> Iterator[ReduceTask]:
         writer = writer_for(self._functions.reduce, self._output, digests=self._local.digests)
         with closing(writer) as results:
-            given = self._functions, self._tracker, self._note, results, self._gauge
-            folder = self._output.parent
-            if self._guard is not None:
-                yield GuardedReduceSide(*given, folder, self._guard)
-            elif reduces_by_adding(unformatted(self._functions.reduce)):
-                yield SumReduceSide(*given, folder)
-            elif adds_totals(self._functions):
-                yield TotalsReduceSide(*given, folder)
-            else:
-                yield PairReduceSide(*given, folder)
+            functions, tracker, folder = self._functions, self._tracker, self._output.parent
+            yield ReduceTask(
+                functions, tracker, results, self._gauge, folder, self._note, self._guard
+            )
 
     def _finished(
-        self, side: ReduceSide, records_in: int, bytes_in: int, spilled_bytes: int
+        self, task: ReduceTask, records_in: int, bytes_in: int, spilled_bytes: int
     ) -> tuple[ReduceOutput, Path | None]:
-        side.end()
-        part = side.results.finish()
-        spilled_bytes += side.spilled_bytes
-        out = part.records, side.results.bytes
+        task.end()
+        part = task.results.finish()
+        spilled_bytes += task.spilled_bytes
+        out = part.records, task.results.bytes
         counts = self._counts(records_in, bytes_in, *out, spilled_bytes)
         return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
 
@@ -479,11 +367,6 @@ class _Attempt:
             user_s=time.process_time() - self._began_s,
             spilled_bytes=spilled_bytes,
         )
-
-
-def _summed(segments: Iterator[tuple[int, bytes]], unasked: bool) -> Iterator[tuple[int, bytes]]:
-    """Segments of sums, which say so if no combiner has asked for these."""
-    return ((at, as_sums(data)) for at, data in segments) if unasked else segments
 
 
 @contextmanager

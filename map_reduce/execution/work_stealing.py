@@ -25,12 +25,6 @@ from map_reduce.messages.work import (
 # interrupt. So each record is taken by exactly one of the two threads, and the records given back
 # are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock
 # guards all other shared data; it is taken once for each stretch of records.
-#
-# **No slow record is mapped twice.** An attempt starts in the fastest way, for example by adding up
-# ints (``execution/map/collectors.py``). If a float comes, it starts over in the ordinary way. That costs almost
-# nothing if a record takes microseconds, but doubles the time of a simulation. So the pairs of the
-# first records are remembered, and of more records as long as these are slow
-# (:class:`Remembering`).
 
 
 class _Read(NamedTuple):

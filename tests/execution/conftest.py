@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from execution_runs import patch_everywhere
 
 from map_reduce.execution import batches
-from map_reduce.execution.map import collectors, mapper
-from map_reduce.execution.map import collectors as pair_sides
-from map_reduce.execution.map import collectors as summing
-from map_reduce.execution.shuffle import keys, partitions, spill
+from map_reduce.execution.map import mapper
+from map_reduce.execution.map.collectors import general
 from map_reduce.readers import lines
 from map_reduce.util import native
 
@@ -20,13 +19,20 @@ def two_records_at_first():
     """Inputs of tests are short: the loop for those after the first few records, too, is to see
     some of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mapper, "RECORDS_AT_FIRST", 2)
+        patch.setattr(mapper, "BATCH_RECORDS_AT_FIRST", 2)
         yield
 
 
 IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if native.compiled else ())
 """Every day the loops that users have; all tests of an environment without the compiled part, and
 ``--all``, have these."""
+
+
+@pytest.fixture
+def with_compiled_part() -> None:
+    """For tests of the collectors and mergers that need it."""
+    if general.compiled is None:
+        pytest.skip("without the compiled part, only the general collector and merger are used")
 
 
 @pytest.fixture(
@@ -38,8 +44,7 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     """With the compiled loops, where there are any, and without."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "python":
-            for module in (keys, mapper, pair_sides, partitions, collectors, summing, spill):
-                patch.setattr(module, "compiled", None)
+            patch_everywhere(patch, compiled=None)
             patch.setattr(batches, "_on_demand", lambda data: None)
             patch.setattr(lines, "lines_of", native.python_lines_of)
         yield

@@ -44,6 +44,19 @@ NODE = Address("127.0.0.1", 9000)
 PHASES = {MapWork: "map", ReduceWork: "reduce", WholeWork: "whole"}
 
 
+def patch_everywhere(patch, **values: Any) -> None:
+    """Set each name in all modules of the execution package that define or import it."""
+    for name, value in values.items():
+        modules = [
+            module
+            for path, module in list(sys.modules.items())
+            if path.startswith("map_reduce.execution.") and name in vars(module)
+        ]
+        assert modules, f"no module has {name}"
+        for module in modules:
+            patch.setattr(module, name, value)
+
+
 def order_for(
     work: Work,
     careful: bool = False,

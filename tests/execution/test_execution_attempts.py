@@ -10,14 +10,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from execution_runs import attempt, folder, items_split, reduce_work, results_of, run_job
+from execution_runs import (
+    attempt,
+    folder,
+    items_split,
+    patch_everywhere,
+    reduce_work,
+    results_of,
+    run_job,
+)
 from test_execution_read import file_split
 
 from map_reduce.execution.attempt import GC_THRESHOLD
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map import mapper
 from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.reducer import position_of
+from map_reduce.execution.reduce.wrappers import position_of
 from map_reduce.execution.shuffle.segments import HEADER
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
@@ -150,7 +157,7 @@ def test_garbage_collection_is_as_it_was() -> None:
 
 
 def test_a_combiner_bounds_what_a_frequent_key_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mapper, "PAIRS_PER_SWEEP", 100)
+    patch_everywhere(monkeypatch, PAIRS_PER_SWEEP=100, CHUNK_PAIRS_MAX=100)
     lengths: list[int] = []
 
     def combine(key: str, values: list[int]) -> int:

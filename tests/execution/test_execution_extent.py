@@ -150,7 +150,7 @@ def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], re
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece)
-        patch.setattr(mapper, "RECORDS_AT_FIRST", records)
+        patch.setattr(mapper, "BATCH_RECORDS_AT_FIRST", records)
         path = here / "text"
         path.write_text("\n".join(lines))
         split = file_split(path, first_line=7)
@@ -370,8 +370,7 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
-    monkeypatch.setattr(mapper, "PAIRS_AT_FIRST", 2)
-    monkeypatch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr(mapper, "CHUNK_PAIRS_AT_FIRST", 2)
     tracker, while_writing = Tracker(), []
 
     class Writing(Tight):

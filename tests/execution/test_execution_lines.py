@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from execution_runs import attempt, folder, items_split
+from execution_runs import attempt, folder, items_split, patch_everywhere
 from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.execution.functions import prepared
-from map_reduce.execution.map import mapper
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.reduce import output
-from map_reduce.execution.shuffle import segments
 from map_reduce.messages import Failed, WholeWork
 
 TEXTS = st.one_of(
@@ -38,8 +36,7 @@ RESULTS = st.one_of(
 def few(request):
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "in Python":
-            patch.setattr(segments, "compiled", None)
-            patch.setattr(mapper, "compiled", None)
+            patch_everywhere(patch, compiled=None)
         patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 5)
         yield
 

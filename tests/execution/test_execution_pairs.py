@@ -9,20 +9,18 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
-from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from test_execution_spill import Tight, as_lists, lazily, lists, yields
 
 from map_reduce import counter
-from map_reduce.execution import attempt as attempts
 from map_reduce.execution.functions import prepared
-from map_reduce.execution.map import collectors, mapper
-from map_reduce.execution.map.collectors import PairSide, TableSide
-from map_reduce.execution.map.mapper import NotPlain
-from map_reduce.execution.reduce.mergers import PairReduceSide
-from map_reduce.execution.reduce.reducer import ReduceSide
+from map_reduce.execution.map import mapper
+from map_reduce.execution.map.collectors.general import GroupCollector
+from map_reduce.execution.map.task import MapTask
+from map_reduce.execution.reduce import grouping
 from map_reduce.execution.shuffle import pairs as shuffle_pairs
 from map_reduce.execution.shuffle import partitions as partitioned
 from map_reduce.execution.shuffle.keys import Groups
@@ -30,9 +28,12 @@ from map_reduce.execution.shuffle.memory import Unbounded
 from map_reduce.execution.shuffle.pairs import NotInOrder, Pairs, are_mostly_different, grouped
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs, Totals
 from map_reduce.messages import Failed, MapWork
 from map_reduce.util.ordering import in_order
+
+pytestmark = pytest.mark.usefixtures("with_compiled_part")
 
 NAN = float("nan")
 
@@ -61,25 +62,26 @@ PLAIN = ["texts", "many texts", "bytes", "numbers", "tuples"]
 def often():
     """Looks after every other record, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("PAIRS_AT_FIRST", "RECORDS_AT_FIRST"):
+        for name in ("CHUNK_PAIRS_AT_FIRST", "BATCH_RECORDS_AT_FIRST"):
             patch.setattr(mapper, name, 2)
         patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
-        patch.setattr(shuffle_pairs, "SAMPLE", 8)
-        patch.setattr(shuffle_pairs, "PICKED_MAX", 4)
-        patch.setattr(collectors, "SAMPLE", 8)
-        patch.setattr(collectors, "TABLE_SAMPLE", 1)
-        patch.setattr(collectors, "PAIRS_AT_A_TIME", 3)
-        patch.setattr(PairSide, "_look_at", 8)
+        patch_everywhere(patch, SAMPLE=8, PICKED_MAX=4, TABLE_SAMPLES=1, PAIRS_AT_A_TIME=3)
         yield
+
+
+def refuse(segments, context):
+    """A merger that is suited to nothing."""
+    yield from ()
+    return segments
 
 
 @contextmanager
 def ordinary():
-    """Without the shortcuts."""
+    """With only the general collector and merger."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(attempts, "goes_by_pairs", lambda functions: False)
-        patch.setattr(attempts, "PairReduceSide", ReduceSide)
+        patch_everywhere(patch, TableCollector=GroupCollector, merge_packed=refuse)
+        patch.setattr(grouping.GeneralMerger, "_sort_pairs", lambda _, segments: (None, segments))
         yield
 
 
@@ -210,34 +212,21 @@ def test_so_it_does_where_memory_is_short(records):
 
 @pytest.fixture
 def taken(monkeypatch):
-    """What map sides gave, and how often a reduce side sorted pairs, or had them sorted."""
-    seen = {"map": [], "reduce": 0}
-    grouped_ = PackedPairs.grouped
-    run_pairs, reduce_pairs = PairSide.run, PairReduceSide._reduce_pairs
-    run_tabled = TableSide.run
+    """The form in which map tasks held their pairs at the end, how often they restarted, and how
+    often a reduce task sorted pairs."""
+    seen = {"map": [], "restarts": 0, "reduce": 0}
 
-    def noted(side):
-        seen["map"].append(NotPlain)
-        seen["map"][-1] = type(held := run_pairs(side))
-        return held
+    def spy(owner, name, note):
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, **kw: note(*a, **kw) or method(*a, **kw))
 
-    def counted(*given):
-        seen["reduce"] += 1
-        reduce_pairs(*given)
+    def count(what, more=1):
+        seen[what] += more
 
-    def counted_packed(pairs, *, in_order):
-        seen["reduce"] += in_order
-        return grouped_(pairs, in_order=in_order)
-
-    def noted_table(side):
-        held = run_tabled(side)
-        seen["map"][-1] = type(held)
-        return held
-
-    monkeypatch.setattr(PairSide, "run", noted)
-    monkeypatch.setattr(TableSide, "run", noted_table)
-    monkeypatch.setattr(PairReduceSide, "_reduce_pairs", counted)
-    monkeypatch.setattr(PackedPairs, "grouped", counted_packed)
+    spy(Spiller, "segments", lambda _, held, **__: seen["map"].append(type(held)))
+    spy(MapTask, "_map_generally", lambda _: count("restarts"))
+    spy(grouping, "_group_sorted", lambda _: count("reduce"))
+    spy(PackedPairs, "grouped", lambda _, in_order: count("reduce", in_order))
     return seen
 
 
@@ -261,10 +250,6 @@ def taken(monkeypatch):
 def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     told = run(splits, prepared(lists, kept, None, True), [], Unbounded, 1)
-    if collectors.compiled is None and sorted_on_reducing:
-        sorted_on_reducing = len(set(keys)) == len(keys)
-        if held is PackedPairs:
-            held = Groups if len(keys) > 8 and not sorted_on_reducing else Pairs
     assert taken["map"][0] is held
     if sorted_on_reducing is not None:
         assert bool(taken["reduce"]) == sorted_on_reducing
@@ -280,7 +265,7 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
         ([1, 2] * 50, Groups),
         (["a", "b"] * 50, GroupTable),
         ([str(n // 4) for n in range(99)], GroupTable),
-        ([*map(str, range(50)), 1], Pairs),
+        ([*map(str, range(50)), 1], Groups),
         ([*"ab" * 50, 1], Groups),
         (["a", None], Groups),
     ],
@@ -288,20 +273,9 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
 def test_when_it_is_taken_where_there_is_no_order(taken, keys, held):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     run(splits, prepared(lists, kept, None), [], Unbounded, 1)
-    if collectors.compiled is None and held is PackedPairs:
-        held = Pairs
-    elif collectors.compiled is None and str in map(type, keys):
-        held = Groups  # there is no table that would have taken them
-    assert taken == {"map": [held] * 2, "reduce": 0}
+    assert taken == {"map": [held] * 2, "restarts": 0, "reduce": 0}
 
 
-@pytest.fixture
-def with_tables():
-    if collectors.compiled is None:
-        pytest.skip("tables are compiled")
-
-
-@pytest.mark.usefixtures("with_tables")
 @pytest.mark.parametrize("map_", [lists, yields])
 @pytest.mark.parametrize(
     ("odd_at", "held"), [(None, PackedPairs), (1, GroupTable), (90, Pairs)], ids=str
@@ -316,7 +290,6 @@ def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map
         assert got == run(*given)
 
 
-@pytest.mark.usefixtures("with_tables")
 @pytest.mark.parametrize("map_", [lists, yields])
 def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatch):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 64)
@@ -352,7 +325,7 @@ def test_texts_with_lists_that_map_fills_later_stay_in_the_table(wrap):
 def test_not_where_there_is_a_combiner(taken):
     splits = [[[("a", 1)], [("b", 2)]]] * 2
     run(splits, prepared(lists, max, lambda key, values: max(values), True), [], Unbounded, 1)
-    assert taken["map"] == []
+    assert taken["map"] == [Groups] * 2
 
 
 def test_sums_have_each_of_several_values_of_a_key_in_a_segment():
@@ -362,7 +335,7 @@ def test_sums_have_each_of_several_values_of_a_key_in_a_segment():
     assert totals.as_dict() == {"a": 10, "b": 4}
 
 
-def test_counters_count_once_if_a_split_is_mapped_again(taken):
+def test_a_late_pair_that_is_a_list_maps_no_record_twice(taken):
     mapped = counter("mapped")
 
     def counting(number, record):
@@ -377,7 +350,7 @@ def test_counters_count_once_if_a_split_is_mapped_again(taken):
     for map_ in (counting, yielding):
         told = run(splits, prepared(map_, kept, None, True), [], Unbounded, 1)
         assert [dict(tally.counters) for _, _, tally in told[:2]] == [{"mapped": 10}] * 2
-    assert taken["map"].count(NotPlain) == 2
+    assert taken["restarts"] == 0
 
 
 @pytest.mark.parametrize("map_", [lists, yields])

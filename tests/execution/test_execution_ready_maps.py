@@ -9,17 +9,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from execution_runs import attempt, folder, results_of
+from execution_runs import attempt, folder, patch_everywhere, results_of
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import structs
 
 from map_reduce import maps, reducers
-from map_reduce.execution import attempt as attempts
 from map_reduce.execution.functions import prepared
-from map_reduce.execution.map import builtin_maps, collectors
+from map_reduce.execution.map import builtin_maps
 from map_reduce.execution.map.builtin_maps import literal_of
-from map_reduce.execution.map.collectors import SumSide
+from map_reduce.execution.map.mapper import Mapper
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -129,20 +128,18 @@ def test_the_same_as_by_calls(text, function, reduce, partitions, piece_bytes):
         path = here / "text"
         path.write_bytes(text)
         quickly = run(function, reduce, split_of(path), partitions)
-        patch.setattr(attempts, "is_ready_made", lambda functions: False)
+        patch_everywhere(patch, is_ready_made=lambda functions: False)
         assert quickly == run(function, reduce, split_of(path), partitions)
 
 
 @pytest.fixture
-def only_quickly(monkeypatch):
-    """Nothing is mapped in the ordinary way."""
-    if collectors.compiled is None:
-        pytest.skip("these loops are in Python")
+def only_quickly(monkeypatch, with_compiled_part):
+    """The map loop is not used."""
 
     def fail(side):
         raise AssertionError("mapped in the ordinary way")
 
-    monkeypatch.setattr(SumSide, "run_sums", fail)
+    monkeypatch.setattr(Mapper, "run", fail)
 
 
 @pytest.mark.parametrize(
@@ -193,9 +190,9 @@ def test_the_part_of_a_pattern_that_stands_for_itself(pattern, literal):
 def test_lines_that_take_long_are_left_to_the_ordinary_way(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
     monkeypatch.setattr(builtin_maps, "HEAVY_AFTER_S", 0.0)
-    monkeypatch.setattr(collectors, "HEAVY_S", 0.0)
+    monkeypatch.setattr(builtin_maps, "HEAVY_S", 0.0)
     left = []
-    add_up = SumSide.run_sums
-    monkeypatch.setattr(SumSide, "run_sums", lambda side: left.append(1) or add_up(side))
+    run_loop = Mapper.run
+    monkeypatch.setattr(Mapper, "run", lambda mapper: left.append(1) or run_loop(mapper))
     ended = run(maps.matches("ab"), reducers.count, split_of(tmp_path / "a"))
     assert (ended.results, left) == ([("ab", 9)], [1])

@@ -8,13 +8,12 @@ from decimal import Decimal
 from fractions import Fraction
 
 import pytest
-from execution_runs import attempt, folder, items_split, results_of, run_job
+from execution_runs import attempt, folder, items_split, patch_everywhere, results_of, run_job
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
 from map_reduce.execution.functions import LoadedFunctions, adds_up, load_functions, prepared
-from map_reduce.execution.map import mapper
 from map_reduce.messages import MapWork, Skipping, WholeWork
 from map_reduce.pickling import dumps
 
@@ -103,8 +102,10 @@ def check_a_job(reducer, values, data):
     partitions = data.draw(st.integers(1, 2))
     monkeypatch = pytest.MonkeyPatch()
     with monkeypatch.context() as patch:  # so that parts are combined again, with further values
-        patch.setattr(mapper, "PAIRS_PER_SWEEP", data.draw(st.sampled_from([1, 3, 1 << 18])))
-        patch.setattr(mapper, "VALUES_PER_KEY", data.draw(st.integers(1, 4)))
+        patch_everywhere(
+            patch, PAIRS_PER_SWEEP=data.draw(st.sampled_from([1, 3, 1 << 18])), CHUNK_PAIRS_MAX=3
+        )
+        patch_everywhere(patch, UNCOMBINED_VALUES_MAX=data.draw(st.integers(1, 4)))
         got = in_job(splits, reducer, partitions)
     records = [record for split in splits for record in split]
     assert spelt(got) == spelt(sequential(records, reducer))

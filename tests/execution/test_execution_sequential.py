@@ -12,13 +12,12 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 import pytest
-from execution_runs import attempt, folder, items_split, results_of, run_job
+from execution_runs import attempt, folder, items_split, patch_everywhere, results_of, run_job
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import counter
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map import mapper
 from map_reduce.messages import ReduceOutput, WholeWork
 from map_reduce.messages.identifiers import digest_of
 
@@ -209,8 +208,8 @@ def test_any_job_gives_what_a_sequential_run_gives(
 ) -> None:
     expected = sequential(records, functions)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mapper, "PAIRS_PER_SWEEP", sweep)
-        patch.setattr(mapper, "VALUES_PER_KEY", 1)
+        patch_everywhere(patch, PAIRS_PER_SWEEP=sweep, CHUNK_PAIRS_MAX=3)
+        patch_everywhere(patch, UNCOMBINED_VALUES_MAX=1)
         found = run_job(functions, split_up(records, cuts), partitions, per_task)
         check(found, expected, ordered=per_task == 1)
         with folder() as here:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from execution_runs import attempt, folder, items_split, results_of, run_job
+from execution_runs import attempt, folder, items_split, patch_everywhere, results_of, run_job
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,7 +12,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.execution.functions import adds_up, prepared
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import _quantiles
-from map_reduce.execution.shuffle import partitions
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
@@ -240,7 +239,7 @@ def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
     assert sampled("abc", slow) == []
     assert seen == ["a"]  # one in any case
     monkeypatch.undo()
-    monkeypatch.setattr(partitions, "BOUNDS_BYTES_MAX", 5000)
+    patch_everywhere(monkeypatch, BOUNDS_BYTES_MAX=5000)
     letters = [[(letter * 1000, 1)] for letter in "abcdefgh"]
     assert [bound[0] for bound in sampled(letters, ranges=8)] == ["c", "e", "g"]
     monkeypatch.setattr(sort_sample, "SAMPLE_PAIRS_MAX", 10)

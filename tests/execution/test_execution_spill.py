@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_execution_sequential import check, inputs, jobs, last, sequential
@@ -19,10 +19,10 @@ from test_execution_sequential import check, inputs, jobs, last, sequential
 from map_reduce.execution.functions import LoadedFunctions, prepared
 from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import external_sort
-from map_reduce.execution.reduce.reducer import position_of
+from map_reduce.execution.reduce.wrappers import position_of
 from map_reduce.execution.shuffle import partitions as partitioned
-from map_reduce.execution.shuffle import spill
 from map_reduce.execution.shuffle.disk_list import ListValues
+from map_reduce.execution.shuffle.keys import Groups
 from map_reduce.execution.shuffle.memory import MemoryGauge, Pace, bound_of, memory_of_machine
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.shuffle.spill import Runs
@@ -64,9 +64,8 @@ class Tight:
 def often():
     """Looks after every other pair, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("PAIRS_AT_FIRST", "RECORDS_AT_FIRST"):
+        for name in ("CHUNK_PAIRS_AT_FIRST", "BATCH_RECORDS_AT_FIRST"):
             patch.setattr(mapper, name, 2)
-        patch.setattr("map_reduce.execution.attempt.PAIRS_AT_FIRST", 2)
         patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
         patch.setattr(external_sort, "FAN_IN", 3)
@@ -233,7 +232,7 @@ def test_one_record_that_gives_more_than_fits_is_put_on_disk_while_it_gives():
     def side_groups():
         import gc
 
-        return max((o for o in gc.get_objects() if type(o) is mapper.Groups), key=len, default=())
+        return max((o for o in gc.get_objects() if type(o) is Groups), key=len, default=())
 
     functions = LoadedFunctions(map, total, None)
     with folder() as here:
@@ -379,8 +378,7 @@ def test_a_process_that_begins_past_its_bound_gets_a_step():
 def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     """Measured by the interpreter's count of objects, which is the same in every run. What is put
     on disk is so about once by the map tasks, and once by the reduce task."""
-    for module in (partitioned, spill):
-        monkeypatch.setattr(module, "VALUES_MAX", 256)
+    patch_everywhere(monkeypatch, VALUES_MAX=256)
     monkeypatch.setattr(external_sort, "FAN_IN", 64)
     bound, peak, on_disk = 1_500_000, 0, 0
     add = Runs.add

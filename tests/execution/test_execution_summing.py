@@ -9,22 +9,23 @@ from decimal import Decimal
 from fractions import Fraction
 
 import pytest
-from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from execution_runs import run_job as run_parts
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import PlainSum
 from map_reduce.execution.functions import LoadedFunctions, adds_up
-from map_reduce.execution.map import collectors
 from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.mergers import SumReduceSide
 from map_reduce.execution.reduce.output import ResultWriter
+from map_reduce.execution.reduce.reducer import ReduceTask
 from map_reduce.execution.shuffle.memory import Unbounded
 from map_reduce.execution.shuffle.segments import as_sums, encoded, header_of
 from map_reduce.execution.shuffle.spill import decoded_whole
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
 from map_reduce.shipping.functions import recognised
+
+pytestmark = pytest.mark.usefixtures("with_compiled_part")
 
 
 def run_job(splits, map, reduce, combine, partitions):
@@ -171,7 +172,7 @@ def test_a_value_that_cannot_be_added_is_an_error_of_reduce_as_ever():
 
 
 def test_a_late_float_is_noticed(monkeypatch):
-    monkeypatch.setattr(collectors, "LOOK_LATER", 1)
+    patch_everywhere(monkeypatch, PROBED_PAIRS=2)
     pairs = [("a", 1)] * 9 + [("a", 0.1)] * 10
     records = [[pair] for pair in pairs]
     assert run_job([records], identity, total, None, 2) == {"a": sum([1] * 9 + [0.1] * 10)}
@@ -272,7 +273,7 @@ def test_ints_that_come_of_values_of_another_kind_are_no_sums(mapping):
 
 @pytest.mark.parametrize("mapping", [identity, yielded])
 def test_a_late_key_that_needs_care_is_noticed(monkeypatch, mapping):
-    monkeypatch.setattr(collectors, "LOOK_LATER", 1)
+    patch_everywhere(monkeypatch, PROBED_PAIRS=2)
     pairs = [("a", 1)] * 9 + [(float("nan"), 1), (float("nan"), 2), ((1, None), 3), ((1, None), 4)]
     records = [[pair] for pair in pairs]
     got = run_job([records, records], mapping, total, None, 2)
@@ -318,8 +319,8 @@ def reduced(segments, gauge=None, sorts=False, added=False, combine=total):
         return sum(values)
 
     with folder() as here, closing(ResultWriter(here / "results")) as results:
-        functions = LoadedFunctions(identity, reduce, combine, sorts)
-        side = SumReduceSide(functions, Tracker(), None, results, gauge or Unbounded(), here)
+        functions = LoadedFunctions(identity, PlainSum(reduce), combine, sorts)
+        side = ReduceTask(functions, Tracker(), results, gauge or Unbounded(), here)
         made = (encoded(0, *map(list, segment)) for segment in segments)
         side.add(map(decoded_whole, map(as_sums, made) if added else made))
         assert side.values_in == sum(len(values) for _, _, values in segments)
@@ -374,8 +375,7 @@ def values_and_total(key, values):
 def test_reduce_gets_one_sum_if_only_the_combiner_adds():
     splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognised(total), 2)
-    sums = 2 if collectors.compiled is None else 1  # without a table: one from each split
-    assert got == {"a": (sums, 10), "b": (sums, 6), "c": (1, 5)}
+    assert got == {"a": (1, 10), "b": (1, 6), "c": (1, 5)}
 
 
 @pytest.mark.parametrize("odd", [0.5, 1 << 70, Fraction(1, 3)])

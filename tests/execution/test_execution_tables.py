@@ -5,15 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from execution_runs import attempt_in_child, folder, items_split, reduce_work, results_of, run_job
+from execution_runs import (
+    attempt_in_child,
+    folder,
+    items_split,
+    patch_everywhere,
+    reduce_work,
+    results_of,
+    run_job,
+)
 from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
 from map_reduce.execution.functions import prepared
-from map_reduce.execution.map import collectors, mapper
-from map_reduce.execution.reduce import mergers
-from map_reduce.execution.shuffle import spill
 from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
 from map_reduce.util.native import compiled
@@ -35,8 +40,7 @@ def total(key, values):
 
 
 def without_tables(patch) -> None:
-    for module in (spill, collectors, mapper):
-        patch.setattr(module, "compiled", None)
+    patch_everywhere(patch, compiled=None)
 
 
 class Text(str):
@@ -71,9 +75,7 @@ def test_results_are_the_same_in_the_same_order(
     given_ = functions, [items_split(split) for split in splits], partitions, per_task
     with pytest.MonkeyPatch.context() as patch:
         if is_large:
-            for module in (spill, collectors):
-                patch.setattr(module, "KEYS_MOVED_MAX", 1)
-            patch.setattr(mergers, "PICKLED_MIN", 1)
+            patch_everywhere(patch, KEYS_MOVED_MAX=1, PICKLED_SUMS_MIN=1, PROBED_PAIRS=2)
         got = run_job(*given_)
         without_tables(patch)
         assert list(map(repr, got)) == list(map(repr, run_job(*given_)))

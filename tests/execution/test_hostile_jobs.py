@@ -11,7 +11,6 @@ import datetime
 import enum
 import pickle
 import random
-import sys
 from array import array
 from collections import Counter
 from dataclasses import dataclass, field
@@ -19,13 +18,12 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pytest
-from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 
 from map_reduce import reducers
 from map_reduce.execution.functions import prepared
-from map_reduce.execution.map import collectors, mapper
 from map_reduce.execution.reduce import external_sort, overflow
-from map_reduce.execution.shuffle import disk_list, partitions, spill, tables, value_file
+from map_reduce.execution.shuffle import disk_list, spill, tables, value_file
 from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
 from map_reduce.util import native
 from map_reduce.util.ordering import in_order
@@ -33,26 +31,33 @@ from map_reduce.util.ordering import in_order
 JOBS = 400
 
 SMALL = {
-    mapper: {"PAIRS_AT_FIRST": 3, "PAIRS_PER_SWEEP": 8, "VALUES_PER_KEY": 2, "KEYS_AT_FIRST": 2},
-    collectors: {"PAIRS_AT_A_TIME": 4, "SAMPLE": 4, "TABLE_SAMPLE": 2, "PICKLED_MIN": 4},
-    collectors.PairSide: {"_look_at": 4},
-    partitions: {"VALUES_MAX": 7, "PICKED_MAX": 20},
-    spill: {"FAN_IN": 3, "PARTS": 3, "GROUP_VALUES_MAX": 30, "KEYS_AT_A_TIME": 3},
-    disk_list: {"VALUES_MAX": 4, "VALUES_AT_FIRST": 3, "SORTED_VALUES": 9, "FAN_IN": 2},
-    value_file: {"PIECES_KEPT": 2},
+    "CHUNK_PAIRS_AT_FIRST": 3,
+    "PAIRS_PER_SWEEP": 8,
+    "UNCOMBINED_VALUES_MAX": 2,
+    "PAIRS_AT_A_TIME": 2,
+    "SAMPLE": 4,
+    "TABLE_SAMPLES": 2,
+    "PROBED_PAIRS": 5,
+    "KEYS_AT_FIRST": 2,
+    "PICKLED_SUMS_MIN": 4,
+    "KEYS_MOVED_MAX": 6,
+    "PICKED_MAX": 20,
+    "FAN_IN": 3,
+    "PARTS": 3,
+    "GROUP_VALUES_MAX": 30,
+    "KEYS_AT_A_TIME": 3,
+    "VALUES_MAX": 5,
+    "VALUES_AT_FIRST": 3,
+    "SORTED_VALUES": 9,
+    "PIECES_KEPT": 2,
 }
 
 
 @pytest.fixture(params=["with C", "without C"] if native.compiled else ["without C"])
 def is_compiled(request, monkeypatch):
-    for owner, thresholds in SMALL.items():
-        for name, small in thresholds.items():
-            monkeypatch.setattr(owner, name, small)
-    for name, module in list(sys.modules.items()):
-        if name.startswith("map_reduce.workers.") and hasattr(module, "compiled"):
-            chosen = native.compiled if request.param == "with C" else None
-            monkeypatch.setattr(module, "compiled", chosen)
-    return request.param == "with C"
+    compiled = native.compiled if request.param == "with C" else None
+    patch_everywhere(monkeypatch, compiled=compiled, **SMALL)
+    return compiled is not None
 
 
 class RandomGauge:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from execution_runs import attempt, items_split, reduce_work, results_of
+from execution_runs import attempt, items_split, patch_everywhere, reduce_work, results_of
 from test_execution_spill import Tight
 
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map import mapper
 from map_reduce.execution.shuffle.references import objects_in_use, positions_with
 from map_reduce.messages import Failed, MapWork
 
@@ -39,7 +38,7 @@ def test_a_list_that_is_filled_after_its_yield(tmp_path, key, sorts, spills):
 
 
 def test_the_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monkeypatch):
-    monkeypatch.setattr(mapper, "PAIRS_PER_SWEEP", 100)
+    patch_everywhere(monkeypatch, PAIRS_PER_SWEEP=100, CHUNK_PAIRS_MAX=100)
 
     def sessions(index, count):
         for number in range(count):

@@ -1,4 +1,15 @@
-"""Runs ready-made maps on whole chunks of text, without a call for each line."""
+"""Runs ready-made maps on whole chunks of text, without a call for each line.
+
+If a job only counts what ``map_reduce.maps`` finds in the lines of files, or adds up numbers there,
+the text need not be divided into lines::
+
+    the map loop   bytes ─▶ lines ─▶ map ─▶ pairs ─▶ table
+    here           bytes ──────────────────────────▶ table       (``native/maps.c``)
+
+``matches`` searches for a literal part of its pattern, and then looks only at the lines that have
+it. If anything unusual comes, the split is restarted in the map loop: bytes that are not UTF-8, a
+line without the field, a number with a sign.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +24,10 @@ from typing import Any
 from map_reduce import maps
 from map_reduce.execution.batches import Lump
 from map_reduce.execution.functions import LoadedFunctions, Ones
-from map_reduce.execution.map.collectors import SumSide
-from map_reduce.execution.map.mapper import (
-    PAIRS_AT_FIRST,
-    PAIRS_PER_SWEEP,
-)
-from map_reduce.execution.map.replay_buffer import users_own
-from map_reduce.execution.progress import Stretch
+from map_reduce.execution.map.collectors.contract import RestartNeeded
+from map_reduce.execution.map.collectors.sums import SumTableCollector
+from map_reduce.execution.progress import Stretch, Tracker
+from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.shuffle.tables import (
     SumTable,
 )
@@ -28,6 +36,9 @@ from map_reduce.util.native import compiled, lines_of
 
 # ------------------------------------------------------------------ ready-made maps
 
+
+LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
+"""How many lines are counted between two checks of memory."""
 
 RARE = 16
 """A text is rare if at most one in this many lines has it."""
@@ -39,51 +50,61 @@ HEAVY_AFTER_S = 1.0
 """Lines are called slow only after they have taken this long together."""
 
 
-class NotReadyMade(Exception):
-    """The split must be mapped in the ordinary way."""
+class TextCounter:
+    """Applies a ready-made map to the text of a split, and adds its pairs up.
 
+    Attributes:
+        records, bytes_in: how much of the split is done.
+    """
 
-class ReadySide(SumSide):
-    """A SumSide that gets text as bytes."""
+    def __init__(
+        self,
+        functions: LoadedFunctions,
+        collector: SumTableCollector,
+        spiller: Spiller,
+        tracker: Tracker,
+    ) -> None:
+        self.records = self.bytes_in = 0
+        self._function = own_map(functions)
+        self._collector = collector
+        self._pace = spiller.pace(LINES_AT_FIRST, LINES_PER_CHECK_MAX)
+        self._tracker = tracker
 
-    def run_table(self, lumps: Iterator[Lump | None]) -> SumTable:
-        """Map everything and add up.
+    def run(self, lumps: Iterator[Lump | None]) -> None:
+        """Add all of the text to the collector.
 
         Raises:
-            NotReadyMade: a part of the text needs care.
+            RestartNeeded: a part of the text is unusual.
             InputError: the split cannot be read.
             OSError: data that does not fit in memory cannot be written to disk.
         """
-        self._table = table = SumTable(counts=isinstance(self._functions.map, Ones))
-        function = own_map(self._functions)
+        function, table = self._function, self._collector.table
         matching = Matching(function.pattern) if type(function) is maps.Matches else None
         add = adder(function, table) if matching is None else None
-        pace = self._spiller.pace(PAIRS_AT_FIRST, PAIRS_PER_SWEEP)
         for lump in lumps:
             if lump is None:
-                raise NotReadyMade
+                raise RestartNeeded
             if matching is not None:
                 self._add_matching(matching, lump, table)
             elif add is not None and not add(lump.data):
-                raise NotReadyMade
+                raise RestartNeeded
             self._enter(lump, [])
             self.records += lump.lines
             self.bytes_in = lump.bytes_in
-            if pace.look(lump.lines):
-                self._spill()
-        return table
+            if self._pace.look(lump.lines):
+                self._collector.spill()
 
     def _add_matching(self, matching: Matching, lump: Lump, table: SumTable) -> None:
         try:
             lines = matching.lines(lump.data, lump.lines)
         except UnicodeDecodeError as error:
-            raise NotReadyMade from error
+            raise RestartNeeded from error
         began_s = time.monotonic()
         found = filter(matching.search, self._enter(lump, lines))
         added = table.add_from(zip(found, repeat(1), strict=False))
         heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
         if not isinstance(added, int) or time.monotonic() - began_s > heavy_s:
-            raise NotReadyMade  # in the ordinary way, slow records can be given to others
+            raise RestartNeeded  # in the ordinary way, slow records can be given to others
 
     def _enter(self, lump: Lump, lines: list[str]) -> Iterator[str]:
         """Yield these lines of a lump one by one, so that other threads can see the progress."""
@@ -101,7 +122,7 @@ class ReadySide(SumSide):
 def own_map(functions: LoadedFunctions) -> Any:
     """The map function as the user passed it."""
     function = functions.map
-    return users_own(function.map if isinstance(function, Ones) else function)
+    return function.map if isinstance(function, Ones) else function
 
 
 def is_ready_made(functions: LoadedFunctions) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -270,25 +270,20 @@ def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter
 # and explains errors. Tests compare both.
 
 
-def write_lines(
-    reduce: Callable[[Any, Any], Any],
-    taken: Iterator[Any],
-    lists: list[Any],
-    results: TextWriter,
-) -> None:
-    """Reduce all keys. Needs the compiled part.
+def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:
+    """Write the results of these keys in the format "lines". Needs the compiled part.
 
-    Args:
-        taken: yields the keys in turn, one before each call of ``reduce``.
-        lists: the values of each key.
+    Returns:
+        The number of results.
 
     Raises:
-        Exception: whatever reduce or the format raises for the last key taken.
+        Exception: whatever the iterator raises, or the format for the last result.
     """
     assert compiled is not None
-    line, made, add_lines = line_of("lines"), bytearray(), compiled.add_lines
-    for key, values in zip(taken, lists, strict=True):
-        result = reduce(key, values)
-        if not add_lines(made, result):  # it is not plain, or does not fit
-            made += bytes_of_lines([line(key, read_iterator(result))])
-    results.add(len(lists), made)
+    format_line, text, add_lines = line_of("lines"), bytearray(), compiled.add_lines
+    count = 0
+    for count, result in enumerate(results, 1):
+        if not add_lines(text, result):  # it is not plain, or does not fit
+            text += bytes_of_lines([format_line(keys[count - 1], read_iterator(result))])
+    writer.add(count, text)
+    return count

@@ -322,14 +322,6 @@ class Groups(dict[Any, list[Any]]):
         for key, some in zip(keys, _each(counts, values), strict=True):
             self[key].extend(some)
 
-    def fold(self, combine: Callable[[Any, list[Any]], Any], length_max: int) -> Iterable[Any]:
-        """Replace values by ``combine(key, values)`` if there are more than ``length_max``. Yields
-        each such key before the call, so that an error can name it."""
-        for key, values in self.items():
-            if len(values) > length_max:
-                yield key
-                values[:] = [combine(key, values[:])]
-
 
 def _each(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
     """A new list of values for each key."""

@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.execution.shuffle.memory import Gauge, Pace, Unbounded
+from map_reduce.execution.shuffle.memory import Gauge, Pace
 from map_reduce.execution.shuffle.pairs import (
     Pairs,
 )
@@ -191,8 +191,3 @@ class Spiller:
         for partition, data, values in made:
             self.values += values
             yield partition, data
-
-
-def never() -> Spiller:
-    """A Spiller for data that always fits in memory."""
-    return Spiller(Unbounded(), Runs(Path(), 0))

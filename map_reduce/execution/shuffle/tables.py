@@ -53,14 +53,13 @@ class SumTable:
         counts: whether each pair counts as 1, whatever its value.
 
     Attributes:
-        add, add_from, add_mapped, merge: see ``kernel.CompiledTable``.
+        add, add_from, merge: see ``kernel.CompiledTable``.
     """
 
     def __init__(self, *, counts: bool = False) -> None:
         assert compiled is not None
         self.table = table = compiled.Table(os.urandom(_SEED_BYTES), counts)
         self.add, self.add_from, self.merge = table.add, table.add_from, table.merge
-        self.add_mapped = table.add_mapped
 
     def __len__(self) -> int:
         return len(self.table)

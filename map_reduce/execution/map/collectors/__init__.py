@@ -1,0 +1,52 @@
+"""Chooses the collector that holds the pairs of a map task.
+
+``contract.py`` defines what a collector does. All collectors give the same results; they differ in
+speed, and in the keys and values that they accept:
+
+=================== ================ =========================================================
+module              holds            for
+=================== ================ =========================================================
+``general.py``      lists by key     every job; the only one without the compiled part
+``sums.py``         an int by key    jobs that add up ints
+``ungrouped.py``    pairs            other jobs without a combiner
+=================== ================ =========================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from map_reduce.execution.functions import LoadedFunctions, Ones, adds_up
+from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
+from map_reduce.execution.map.collectors.general import GroupCollector
+from map_reduce.execution.map.collectors.sums import SumProbe, new_sum_collector
+from map_reduce.execution.map.collectors.ungrouped import TableCollector
+from map_reduce.messages.work import MapWork, WholeWork
+from map_reduce.util.native import compiled
+
+
+def choose_collector(
+    functions: LoadedFunctions, work: MapWork | WholeWork, context: CollectorContext
+) -> tuple[Collector, Callable[[Any, Any], Any]]:
+    """Return the fastest collector for a task, and the map function to fill it with."""
+
+    def new_collector_of_values() -> Collector:
+        is_shuffled = isinstance(work, MapWork) and context.combine is None
+        return TableCollector(context) if is_shuffled else GroupCollector(context)
+
+    if compiled is None:
+        return GroupCollector(context), functions.map
+    if not may_add_up(functions, work):
+        return new_collector_of_values(), functions.map
+    if isinstance(functions.map, Ones):
+        return new_sum_collector(context, counts=True), functions.map.map
+    if context.combine is None:
+        return SumProbe(context, new_collector_of_values), functions.map
+    return new_sum_collector(context), functions.map
+
+
+def may_add_up(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
+    """Return whether a task may add ints up. It may not if it runs again because it did."""
+    must_keep_ints = isinstance(work, MapWork) and work.again and functions.combine is None
+    return adds_up(functions) and not must_keep_ints

@@ -1,0 +1,111 @@
+"""The general collector: a dict with a list of values for each key.
+
+It accepts every usable key, finds an unusable one at once, and needs no compiled code. It is also
+the only collector that calls a combiner. That happens in *sweeps* over all keys, which are so rare
+that their cost does not matter.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from map_reduce.errors import CombineError
+from map_reduce.execution.failures import Spot, Stopped, shown
+from map_reduce.execution.map.collectors.contract import (
+    AddIterator,
+    AddList,
+    Collector,
+    CollectorContext,
+    EncodedSegments,
+    refuse_iterator,
+    refuse_list,
+)
+from map_reduce.execution.map.unfinished import take_from_groups
+from map_reduce.execution.shuffle.keys import Groups
+from map_reduce.execution.shuffle.pairs import Pairs
+from map_reduce.util.native import compiled
+
+PAIRS_PER_SWEEP = 1 << 18
+"""How many pairs come between two sweeps of the combiner; more if there are many keys."""
+
+UNCOMBINED_VALUES_MAX = 16
+"""A sweep combines the values of a key if it has more than these."""
+
+
+class GroupCollector:
+    """Collects pairs in :class:`Groups`."""
+
+    def __init__(self, context: CollectorContext) -> None:
+        self.groups = Groups()
+        self.add: AddList = refuse_list
+        self.add_from: AddIterator = refuse_iterator
+        if compiled is not None:
+            self.add_from = partial(compiled.append_from, self.groups)
+            if context.combine is None:  # sweeps need the number of pairs, which add leaves out
+                self.add = partial(compiled.append_pairs, self.groups)
+        self._context = context
+        self._pairs_since_sweep = 0
+        self._left_by_sweep = 0  # unfinished values
+
+    def add_pair(self, key: Any, value: Any) -> Collector:
+        self.groups[key].append(value)
+        return self
+
+    def extend(self, pairs: Pairs) -> None:
+        """Add all these pairs. Raises as :meth:`add_pair`."""
+        groups = self.groups
+        for key, value in zip(pairs.keys, pairs.values, strict=True):
+            groups[key].append(value)
+
+    def optimize(self, new_pairs: int) -> Collector:
+        self._pairs_since_sweep += new_pairs
+        interval = max(PAIRS_PER_SWEEP, 4 * len(self.groups), self._left_by_sweep)
+        if self._context.combine is not None and self._pairs_since_sweep >= interval:
+            unfinished = take_from_groups(self.groups).pairs
+            self._combine(UNCOMBINED_VALUES_MAX)
+            self.extend(unfinished)
+            self._pairs_since_sweep, self._left_by_sweep = 0, len(unfinished)
+        return self
+
+    def spill(self) -> Collector:
+        """Write the groups to disk, unless combining frees enough memory. Values that map can still
+        change stay in memory if that is possible."""
+        spiller = self._context.spiller
+        unfinished, can_stay = take_from_groups(self.groups)
+        if not can_stay:
+            self.extend(unfinished)
+        self._combine(1)
+        if not (can_stay and self._context.combine is not None and spiller.gauge.is_eased()):
+            spiller.spill(self.groups, plain=not self.groups.irregular)
+        if can_stay:
+            self.extend(unfinished)
+        else:
+            self._context.changes.watch(unfinished.values)
+        return self
+
+    def finish(self) -> EncodedSegments:
+        self._combine(1)
+        return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
+
+    def _combine(self, length_max: int) -> None:
+        """Replace each list with more than ``length_max`` values by the combiner's result."""
+        combine = self._context.combine
+        if combine is None:
+            return
+        for key, values in self.groups.items():
+            if len(values) > length_max:
+                try:
+                    values[:] = [combine(key, values[:])]
+                except BaseException as error:
+                    failure = _combiner_failure(key, error)
+                    is_fatal = failure.is_out_of_memory or failure.is_about_the_job
+                    if is_fatal or not self._context.survives_combiner:
+                        raise failure from error
+
+
+def _combiner_failure(key: Any, error: BaseException) -> Stopped:
+    """Describe an error of the combiner. Its values come from many records, so none is named."""
+    where = f"key {shown(key)}"
+    location = Spot("combine", -1, where, "")
+    return Stopped(CombineError, f"in combine, for {where}", original=error, spot=location)

@@ -1,0 +1,228 @@
+"""Collectors that keep all values without a Python list for each key, for jobs without a combiner.
+
+If keys are mostly different, finding each in a dict that is too large for the processor's cache,
+and making a list for it, takes longer than everything else in a map task. The reduce task has to
+group the pairs anyway, and does so in parts that fit the cache::
+
+    TableCollector ───────────────────────────▶ ListCollector ──────────▶ GroupCollector
+    GroupTable: str keys that repeat            keys that can be sorted   any key
+    PackedPairs: str or int keys, as bytes      and hardly repeat
+
+Both accept any key at first, and check keys in ``optimize``. If one is unusable, the split is
+restarted to find its record.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from map_reduce.execution.map.collectors.contract import (
+    AddList,
+    Collector,
+    CollectorContext,
+    EncodedSegments,
+    RestartNeeded,
+    refuse_list,
+)
+from map_reduce.execution.map.collectors.general import GroupCollector
+from map_reduce.execution.map.unfinished import take_from_pairs
+from map_reduce.execution.shuffle.pairs import (
+    SAMPLE,
+    NotInOrder,
+    Pairs,
+    are_in_one_order,
+    are_mostly_different,
+)
+from map_reduce.execution.shuffle.references import can_change, has_repeated_objects
+from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
+from map_reduce.util.native import compiled
+
+PAIRS_AT_A_TIME = 1 << 10
+"""How many pairs of an iterator are read before they are added to a table."""
+
+TABLE_SAMPLES = 4
+"""A GroupTable is judged when it has this many times ``SAMPLE`` keys."""
+
+LIST_CHECK_GROWTH, PACKED_CHECK_GROWTH = 4, 2
+"""After a check of how often keys repeat, the next comes at this many times the pairs."""
+
+
+class TableCollector:
+    """Collects pairs in a table of the compiled part, or as bytes.
+
+    Turning a value into bytes copies it. So a pair with a list that map still holds *waits*, with
+    all later pairs, until map has released the list or has ended.
+
+    Attributes:
+        table: the pairs before the waiting ones.
+    """
+
+    def __init__(self, context: CollectorContext) -> None:
+        self.table: GroupTable | PackedPairs = PackedPairs() if context.sorts else GroupTable()
+        self._context = context
+        self._waiting: list[tuple[Any, Any]] = []
+        self._check_at = SAMPLE
+        self._has_text_keys = False  # then pairs can move between both kinds of table
+
+    @property
+    def add(self) -> AddList:
+        return refuse_list if self._waiting else self.table.add
+
+    def add_from(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
+        total = 0
+        while isinstance(count := self._read(islice(pairs, PAIRS_AT_A_TIME)), int):
+            self._add_waiting()
+            total += count
+            if count < PAIRS_AT_A_TIME:
+                return total
+        return count
+
+    def add_pair(self, key: Any, value: Any) -> Collector:
+        self._waiting.append((key, value))
+        return self
+
+    def optimize(self, new_pairs: int) -> Collector:
+        if not self._add_waiting():
+            return self._to_lists().optimize(0)
+        table = self.table
+        if len(table) < self._check_at:
+            return self
+        if isinstance(table, GroupTable):
+            if len(table) >= TABLE_SAMPLES * self._check_at:
+                self._continue_with_text(table.packed() or table)
+        elif self._has_text_keys:  # they can begin to repeat, as the ids of many sensors do
+            self._continue_with_text(table.tabled() or table)
+        elif table.are_better_grouped():
+            return self._to_lists().to_groups()
+        else:
+            self._check_at = sys.maxsize
+        return self
+
+    def spill(self) -> Collector:
+        table = self.table
+        if isinstance(table, GroupTable) and can_change(table.segment().values):
+            return self._to_lists().optimize(0).spill()
+        spilled = len(table)
+        self._context.spiller.spill(table)
+        self._check_at = SAMPLE
+        return self if len(self._waiting) <= spilled else self._to_lists().optimize(0).spill()
+
+    def finish(self) -> EncodedSegments:
+        waiting = self._waiting
+        if waiting and isinstance(self.table, PackedPairs) and not has_repeated_objects(waiting):
+            del waiting[: self.table.add_final(waiting)]
+        if waiting:
+            return self._to_lists().optimize(0).finish()
+        return self._context.spiller.segments(self.table)
+
+    def _read(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
+        """Append pairs to the waiting ones, up to the first that is no tuple of two."""
+        assert compiled is not None
+        keys: list[Any] = []
+        values: list[Any] = []
+        try:
+            return compiled.part_from(keys, values, pairs)
+        finally:
+            self._waiting += zip(keys, values, strict=True)
+
+    def _add_waiting(self) -> bool:
+        """Add waiting pairs to the table. Returns False if it will never accept the next one."""
+        waiting, table = self._waiting, self.table
+        if isinstance(table, GroupTable) and not table and waiting and type(waiting[0][0]) is int:
+            self.table = table = PackedPairs()
+        del waiting[: table.add(waiting)]  # None means all
+        return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
+
+    def _continue_with_text(self, table: GroupTable | PackedPairs) -> None:
+        """Continue with this form of the pairs. A GroupTable stays until it is spilled."""
+        self.table, self._has_text_keys = table, True
+        is_packed = isinstance(table, PackedPairs)
+        self._check_at = PACKED_CHECK_GROWTH * len(table) if is_packed else sys.maxsize
+
+    def _to_lists(self) -> ListCollector:
+        pairs = Pairs()
+        if self.table:
+            pairs.take(self.table.segment())
+        pairs.keys += [key for key, _ in self._waiting]
+        pairs.values += [value for _, value in self._waiting]
+        self.table.clear()
+        self._waiting.clear()
+        return ListCollector(self._context, pairs)
+
+
+class ListCollector:
+    """Collects pairs in a list of keys and a list of values."""
+
+    def __init__(self, context: CollectorContext, pairs: Pairs) -> None:
+        assert compiled is not None
+        self._add_pairs, self._add_from = compiled.part_pairs, compiled.part_from
+        self._context = context
+        self._pairs = pairs
+        self._checked = 0  # how many of the first keys are known to be sortable
+        self._check_at = SAMPLE
+
+    @property
+    def add(self) -> AddList:
+        return partial(self._add_pairs, self._pairs.keys, self._pairs.values)
+
+    def add_from(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
+        return self._add_from(self._pairs.keys, self._pairs.values, pairs)
+
+    def add_pair(self, key: Any, value: Any) -> Collector:
+        self._pairs.keys.append(key)
+        self._pairs.values.append(value)
+        return self
+
+    def optimize(self, new_pairs: int) -> Collector:
+        keys = self._pairs.keys
+        if not are_in_one_order(keys[self._checked :]):
+            return self.to_groups()
+        self._checked = len(keys)
+        if len(keys) >= self._check_at:
+            self._check_at = LIST_CHECK_GROWTH * len(keys)
+            if not are_mostly_different(keys):
+                return self.to_groups()
+        return self
+
+    def spill(self) -> Collector:
+        if not self._sort():
+            return self.to_groups().spill()
+        pairs, spiller = self._pairs, self._context.spiller
+        unfinished, can_stay = take_from_pairs(pairs)
+        spiller.spill(pairs)
+        if can_stay:
+            return ListCollector(self._context, unfinished)
+        pairs.add(unfinished.keys, unfinished.values)
+        spiller.spill(pairs)
+        self._context.changes.watch(unfinished.values)
+        return ListCollector(self._context, pairs)
+
+    def finish(self) -> EncodedSegments:
+        if not self._sort():
+            return self.to_groups().finish()
+        return self._context.spiller.segments(self._pairs)
+
+    def to_groups(self) -> Collector:
+        """Convert to the general collector. Raises RestartNeeded if a key is unusable."""
+        successor = GroupCollector(self._context)
+        try:
+            successor.extend(self._pairs)
+        except MemoryError:
+            raise
+        except Exception as error:  # a user's __hash__ or __eq__ can raise anything
+            raise RestartNeeded from error
+        self._pairs.clear()
+        return successor
+
+    def _sort(self) -> bool:
+        """Sort the pairs if the job sorts. Returns False if their keys cannot be compared."""
+        try:
+            if self._context.sorts:
+                self._pairs.sort()
+        except NotInOrder:
+            return False
+        return True

@@ -1,0 +1,130 @@
+"""Hands the records of a split to the map loop, and knows which one is being mapped.
+
+The map loop does not count. It takes records from a list iterator, which knows how many are left.
+So the current record can be determined when it is needed: after an error, for ``origin()``, or by
+the thread that reports progress.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import repeat
+from operator import length_hint
+from typing import Any
+
+from map_reduce.counters import Origin
+from map_reduce.errors import MapReduceError
+from map_reduce.execution.batches import Batch, is_numbered, key_of, name_of, origin_of
+from map_reduce.execution.failures import Spot, Stopped, shown
+from map_reduce.execution.progress import Stretch, TakeNote, Tracker
+from map_reduce.execution.shuffle.memory import Pace
+from map_reduce.execution.work_stealing import Remainder
+from map_reduce.messages.work import Split
+
+_NO_BATCH = Batch([], [], [], 0)
+
+
+class SplitCursor:
+    """The position of a map task in its split.
+
+    Args:
+        note: is cleared before records are read, so that a crash in reading blames none.
+
+    Attributes:
+        batch: the records that are being mapped; empty before the first and after the last.
+        records: how many records were in the earlier batches.
+        bytes_in: how many bytes of the split these records have.
+    """
+
+    def __init__(
+        self, split: Split, batches: Iterator[Batch], tracker: Tracker, note: TakeNote | None
+    ) -> None:
+        self.batch = _NO_BATCH
+        self.records = 0
+        self.bytes_in = 0
+        self._split = split
+        self._batches = batches
+        self._tracker = tracker
+        self._note = note
+
+    def read(self, pace: Pace) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
+        """Yield the arguments of map for each batch: an iterator of keys, and one of values.
+
+        Args:
+            pace: gives the most records of each batch.
+
+        Raises:
+            InputError: the split cannot be read.
+            BatchEndedEarly: the caller has not taken all records of a batch.
+        """
+        extent = self._tracker.extent
+        self._clear_note()
+        for part in extent.parts(self._batches, pace):
+            batch, values = part.batch, iter(part.batch.values)
+            remainder = Remainder(values)
+            if not extent.enter(part, remainder):
+                break
+            self.batch, keys = batch, self._keys(batch)
+            name = partial(name_of, self._split, batch, at_once=True)
+            sizes = self.bytes_in, batch.bytes_in
+            self._tracker.enter(Stretch(self.records, len(batch.values), remainder, name, *sizes))
+            yield keys, values
+            self._clear_note()
+            given_back, self.bytes_in = extent.leave()
+            if length_hint(keys) > given_back:
+                raise BatchEndedEarly
+            self.records += len(batch.values) - given_back
+        extent.close()
+        self.batch = _NO_BATCH
+
+    def _clear_note(self) -> None:
+        if self._note is not None:
+            self._note("", -1, "", "")
+
+    def _keys(self, batch: Batch) -> Iterator[Any]:
+        """Return one key more than there are values. If it is left, the loop has ended early."""
+        if not is_numbered(self._split):  # map ignores the numbers, so none have to be made
+            return repeat(0, len(batch.values) + 1)
+        if isinstance(batch.keys, range):
+            return iter(range(batch.keys.start, batch.keys.stop + 1))
+        return iter([*batch.keys, None])
+
+    @property
+    def position(self) -> int:
+        """The number by which another attempt finds the current record."""
+        return self.batch.positions[self._index()]
+
+    def name(self) -> str:
+        """Describe the current record's place, such as "line 17 of a.txt"."""
+        return name_of(self._split, self.batch, self._index())
+
+    def origin(self) -> Origin | None:
+        """Return the origin of the current record, or None if there is none."""
+        return origin_of(self._split, self.batch, self._index()) if self.batch.values else None
+
+    def failure(
+        self,
+        kind: type[MapReduceError],
+        headline: str = "",
+        original: BaseException | None = None,
+        detail: str = "",
+    ) -> Stopped:
+        """Return a failure at the current record. ``detail`` is appended to its place."""
+        batch = self.batch
+        if not batch.values:
+            return Stopped(kind, f"in map{detail}", headline, original)
+        index, name = self._index(), self.name()
+        record = shown(batch.values[index])
+        call = key_of(self._split, batch, index), batch.values[index]
+        has_number = batch.unit if batch.path else isinstance(batch.keys, range)
+        where = f"in map, at {name}{' (counted from 0)' if has_number else ''}: {record}{detail}"
+        location = Spot("map", self.position, name, record, call)
+        return Stopped(kind, where, headline, original, spot=location)
+
+    def _index(self) -> int:
+        return max(0, self._tracker.extent.position())
+
+
+class BatchEndedEarly(Exception):
+    """The map function has raised StopIteration, which Python's ``map`` took for the end."""

@@ -1,0 +1,98 @@
+"""Explains why map has failed at a record: it raised, or it gave something else than pairs."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from map_reduce.errors import BadKeyError, BadPairError, MapError
+from map_reduce.execution.failures import Stopped, frames_of, shown
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.shuffle.keys import method_of
+
+PAIR_TYPES = (tuple, list)
+"""A pair has one of these types. A str, set or dict with two items would unpack, but is a mistake."""
+
+NO_PAIR: Any = object()
+"""Stands for the last pair if map has not given one."""
+
+_STOP_ITERATION = (
+    "StopIteration: raised in map by next() at the end of an iterator; pass a default value to "
+    "next()"
+)
+_NOT_ITERABLE = re.compile(r"^'(.+)' object is not iterable$")
+
+
+def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) -> Stopped:
+    """Return the reason why mapping the current record has ended with ``error``.
+
+    Args:
+        pair: the last pair that map gave. A bad pair always causes an error at once. So if this one
+            is good, the error was raised in the user's map.
+    """
+    if pair is not NO_PAIR and (failure := _pair_failure(cursor, error, pair)):
+        return failure
+    if isinstance(error, StopIteration):
+        return cursor.failure(MapError, _STOP_ITERATION, error)
+    not_iterable = _NOT_ITERABLE.match(str(error)) if isinstance(error, TypeError) else None
+    if not_iterable and not frames_of(error.__traceback__):
+        return cursor.failure(BadPairError, _explain_bad_result(not_iterable[1], cursor.name()))
+    method = method_of(error)
+    return cursor.failure(MapError, original=error, detail="" if method is None else f", {method}")
+
+
+def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> Stopped | None:
+    """Return what is wrong with a pair, or None if nothing is."""
+    if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+        return cursor.failure(BadPairError, _explain_bad_pair(pair))
+    key = pair[0]
+    if isinstance(error, BadKeyError):
+        headline = f"the key {shown(key)} cannot be used for grouping: {error}"
+        return cursor.failure(BadKeyError, headline)
+    try:
+        hash(key)
+    except Exception as unhashable:  # noqa: BLE001  a user's __hash__ can raise anything
+        # Keep the error if it shows the user's lines, or that the node lacks a package.
+        is_kept = method_of(unhashable) or isinstance(unhashable, ImportError)
+        return cursor.failure(
+            BadKeyError, _explain_bad_key(key, unhashable), unhashable if is_kept else None
+        )
+    return None
+
+
+def _explain_bad_pair(result: Any) -> str:
+    kind = type(result).__name__
+    if isinstance(result, tuple | list):
+        kind += f" and length {len(result)}"
+    return (
+        f"map returned {shown(result)}, of type {kind}, instead of a (key, value) pair; return a "
+        "list of pairs, as in [(key, value)], or yield pairs"
+    )
+
+
+def _explain_bad_result(kind: str, name: str) -> str:
+    if kind == "NoneType":
+        return f"map returned None for {name}; did you forget return?"
+    if kind in ("coroutine", "async_generator"):
+        return (
+            "map is an async function, which is not supported; pass a normal function that calls "
+            "the async one with asyncio.run(…)"
+        )
+    return (
+        f"map returned something of type {kind} for {name}, instead of a list of (key, value) "
+        "pairs; for a single pair return [(key, value)], for none []"
+    )
+
+
+def _explain_bad_key(key: Any, error: Exception) -> str:
+    kind: type = type(key)
+    advice: dict[type, str] = {
+        list: "use a tuple",
+        set: "use a frozenset",
+        dict: "use tuple(sorted(d.items()))",
+    }
+    instead = advice.get(kind, "use a str, a number or a tuple")
+    return (
+        f"the key {shown(key)}, of type {kind.__name__}, cannot be used for grouping: {error}; "
+        f"{instead}"
+    )

@@ -1,0 +1,142 @@
+"""Maps the split of a task, in the fastest way that is right for it.
+
+There are up to three passes over the split. Nearly all tasks need only one:
+
+1. A ready-made map on plain text runs without a call for each line (``builtin_maps.py``).
+2. The map loop runs with the fastest collector, which converts itself if it has to.
+3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
+
+An attempt that skips bad records only makes the last pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.execution.bad_records import Guard
+from map_reduce.execution.batches import Batch, batches_of, lumps_of
+from map_reduce.execution.functions import LoadedFunctions, Ones, begun
+from map_reduce.execution.map.builtin_maps import TextCounter, is_ready_made
+from map_reduce.execution.map.collectors import choose_collector, may_add_up
+from map_reduce.execution.map.collectors.contract import (
+    Collector,
+    CollectorContext,
+    EncodedSegments,
+    RestartNeeded,
+)
+from map_reduce.execution.map.collectors.general import GroupCollector
+from map_reduce.execution.map.collectors.sums import SumTableCollector
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.mapper import Mapper
+from map_reduce.execution.map.unfinished import ChangeDetector
+from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
+from map_reduce.execution.progress import TakeNote, Tracker
+from map_reduce.execution.shuffle.spill import Spiller
+from map_reduce.messages.work import MapWork, WholeWork
+
+
+class MappedSplit(NamedTuple):
+    """The output of a map task, and how much input it is from."""
+
+    segments: EncodedSegments
+    records: int
+    bytes_in: int
+
+
+class MapTask:
+    """The map phase of one attempt.
+
+    Args:
+        block: the file with the bytes of the split, if it is a block.
+        note: notes each record for a crash report, if not None.
+        guard: decides which records are skipped; None if none may be.
+    """
+
+    def __init__(
+        self,
+        work: MapWork | WholeWork,
+        block: Path | None,
+        functions: LoadedFunctions,
+        tracker: Tracker,
+        spiller: Spiller,
+        note: TakeNote | None = None,
+        guard: Guard | None = None,
+    ) -> None:
+        self._work = work
+        self._block = block
+        self._functions = functions
+        self._tracker = tracker
+        self._spiller = spiller
+        self._note = note
+        self._guard = guard
+
+    def run(self, on_restart: Callable[[], None]) -> MappedSplit:
+        """Map the split. ``on_restart`` is called before records are mapped a second time.
+
+        Raises:
+            Stopped: user code raised, or returned something invalid.
+            InputError: the split cannot be read.
+            OSError: pairs that do not fit in memory cannot be written.
+        """
+        if self._guard is not None:
+            return self._map_generally()
+        first_passes = [self._count_text] if self._can_count_text() else []
+        for fast_pass in [*first_passes, self._map_fast]:
+            try:
+                return fast_pass()
+            except RestartNeeded:
+                self._spiller.forget()
+                on_restart()
+        return self._map_generally()
+
+    def _can_count_text(self) -> bool:
+        work, functions = self._work, self._functions
+        is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
+        if is_part or self._note is not None:
+            return False
+        return may_add_up(functions, work) and is_ready_made(functions)
+
+    def _count_text(self) -> MappedSplit:
+        functions, context = self._functions, self._new_context()
+        collector = SumTableCollector(context, counts=isinstance(functions.map, Ones))
+        counter = TextCounter(functions, collector, self._spiller, self._tracker)
+        counter.run(lumps_of(self._work.split, self._block))
+        return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
+
+    def _map_fast(self) -> MappedSplit:
+        context = self._new_context()
+        return self._map(*choose_collector(self._functions, self._work, context), context)
+
+    def _map_generally(self) -> MappedSplit:
+        context = self._new_context()
+        return self._map(GroupCollector(context), self._functions.map, context)
+
+    def _map(
+        self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
+    ) -> MappedSplit:
+        note, guard = self._note, self._guard
+        function, end = begun(function)
+        cursor = SplitCursor(self._work.split, self._read(), self._tracker, note)
+        if note is not None:
+            function = TracingMap(function, cursor, note)
+        if guard is not None:
+            assert isinstance(collector, GroupCollector)
+            function = SkippingMap(function, cursor, guard, collector.groups, context.sorts, note)
+        segments = Mapper(function, end, cursor, collector, context, self._tracker).run()
+        return MappedSplit(segments, cursor.records, cursor.bytes_in)
+
+    def _read(self) -> Iterator[Batch]:
+        split, guard = self._work.split, self._guard
+        if guard is None:
+            return batches_of(split, self._block)
+        return batches_of(split, self._block, keep_bad=True, is_bad=guard.is_bad_file)
+
+    def _new_context(self) -> CollectorContext:
+        functions = self._functions
+        combine = begun(functions.combine).call
+        survives_combiner = self._guard is not None
+        return CollectorContext(
+            self._spiller, ChangeDetector(), combine, functions.sorts, survives_combiner
+        )

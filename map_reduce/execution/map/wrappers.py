@@ -1,0 +1,132 @@
+"""Wraps a map function for attempts that have to treat each record by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from map_reduce.errors import BadKeyError, BadPairError
+from map_reduce.execution.bad_records import Guard
+from map_reduce.execution.batches import Unread
+from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
+from map_reduce.execution.map.sort_sample import compare
+from map_reduce.execution.progress import TakeNote
+from map_reduce.execution.shuffle.keys import Groups, form_of
+from map_reduce.execution.shuffle.serialization import SCALARS, pickles, told_of_unpicklable
+from map_reduce.messages.work import BadRecord
+from map_reduce.readers.lines import Undecodable
+
+MapFunction = Callable[[Any, Any], Any]
+
+
+class TracingMap:
+    """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
+
+    def __init__(self, function: MapFunction, cursor: SplitCursor, note: TakeNote) -> None:
+        self._function = function
+        self._cursor = cursor
+        self._note = note
+
+    def __call__(self, key: Any, record: Any) -> Any:
+        position, name = self._cursor.position, self._cursor.name()
+        if type(record) not in (str, bytes):  # its repr is user code, which can crash too
+            self._note("map", position, name, "")
+        self._note("map", position, name, shown(record))
+        return self._function(key, record)
+
+
+class SkippingMap:
+    """Gives no pairs for a bad record, instead of raising an error.
+
+    It returns either all pairs of a record or none, and takes back what a failed record has
+    counted. Each key is looked up in the groups, and in a job that sorts compared with itself. So a
+    key whose own methods raise is found at its record.
+
+    Args:
+        groups: the pairs of the earlier records.
+        note: ends the note of a :class:`TracingMap`, if there is one.
+    """
+
+    def __init__(
+        self,
+        function: MapFunction,
+        cursor: SplitCursor,
+        guard: Guard,
+        groups: Groups,
+        sorts: bool,
+        note: TakeNote | None,
+    ) -> None:
+        self._function = function
+        self._cursor = cursor
+        self._guard = guard
+        self._groups = groups
+        self._sorts = sorts
+        self._note = note
+
+    def __call__(self, key: Any, record: Any) -> list[tuple[Any, Any]]:
+        cursor, guard = self._cursor, self._guard
+        if (bad := self._known_as_bad(record)) is not None:
+            guard.leave_out("map", bad)
+            return []
+        counters, pair = guard.counts(), NO_PAIR
+        try:
+            pairs = []
+            for pair in self._function(key, record):
+                pairs.append(self._checked(pair))
+            self._try_keys([key for key, _ in pairs])
+            if guard.pickling:
+                self._try_pickling(pairs)
+        except BaseException as error:  # noqa: BLE001  the guard raises it or notes it
+            failure = error if isinstance(error, Stopped) else map_failure(cursor, error, pair)
+            guard.uncount(counters)
+            # Positions shift on a node that cannot read an earlier file of the split.
+            guard.failed("map", cursor.name() if cursor.batch.path else cursor.position, failure)
+            return []
+        finally:
+            if self._note is not None:
+                self._note("", -1, "", "")
+        return pairs
+
+    def _known_as_bad(self, record: Any) -> BadRecord | None:
+        """Describe a record that has crashed earlier attempts, or could not be read."""
+        if (known := self._guard.known("map", self._cursor.position)) is not None:
+            return known.bad
+        if type(record) is Undecodable:
+            return BadRecord(self._cursor.name(), shown(record.data), record.reason)
+        if type(record) is Unread:
+            return BadRecord(self._cursor.name(), "", record.reason)
+        return None
+
+    def _checked(self, pair: Any) -> tuple[Any, Any]:
+        """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
+        if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+            raise BadPairError
+        key, value = pair
+        hash(key)
+        form_of(key)
+        if self._sorts:
+            compare(key)
+        return key, value
+
+    def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
+        """Raise Stopped if a key or value cannot be pickled."""
+        for key, value in pairs:
+            if type(key) not in SCALARS and (reason := pickles(key)):
+                raise self._cursor.failure(BadKeyError, told_of_unpicklable(key, "key", reason))
+            if type(value) not in SCALARS and (reason := pickles(value)):
+                headline = told_of_unpicklable(value, "value", reason)
+                raise self._cursor.failure(BadPairError, headline)
+
+    def _try_keys(self, keys: list[Any]) -> None:
+        """Raise what adding these keys to the groups would raise, and leave the groups unchanged."""
+        groups = self._groups
+        sizes = len(groups), len(groups.irregular)
+        try:
+            for key in keys:
+                groups[key]
+        finally:
+            for table, size in zip((groups, groups.irregular), sizes, strict=True):
+                while len(table) > size:
+                    table.popitem()

@@ -1,0 +1,213 @@
+"""The general merger: groups any keys and values, on disk if they do not fit in memory.
+
+Keys are grouped in a dict. A job that sorts has mostly different keys, and sorting its pairs is
+faster than that (``shuffle/pairs.py``), so it is tried first. ``overflow.py`` moves data to disk
+when memory is short. At the end, the data on disk is either sorted runs, which are merged, or
+parts, each of which is merged like a partition of its own.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from itertools import accumulate, chain, pairwise
+from typing import Any, NamedTuple
+
+from map_reduce.errors import MapReduceError, ReduceError
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.reduce.batches import (
+    KeyBatch,
+    MergeContext,
+    Segments,
+    SumBatch,
+    drain,
+)
+from map_reduce.execution.reduce.external_sort import SortedRuns, whole
+from map_reduce.execution.reduce.overflow import RANGE_LEVELS_MAX, Overflow, readable
+from map_reduce.execution.shuffle.keys import Groups, fault_of
+from map_reduce.execution.shuffle.pairs import (
+    KEYS_SHARE_MIN,
+    NotInOrder,
+    Pairs,
+    are_mostly_different,
+    grouped,
+)
+from map_reduce.execution.shuffle.ranges import sorted_keys
+from map_reduce.execution.shuffle.segments import Segment
+
+
+class PartOfPartition(NamedTuple):
+    """Describes the segments that are merged: a whole partition, or a part of one that was on disk.
+
+    Attributes:
+        level: 1 for a whole partition, and one more for each time that it was divided.
+        carried: more keys with all their values, which belong to this part's range of keys.
+        sample: some of the part's keys, in a job that sorts.
+    """
+
+    level: int = 1
+    carried: Mapping[Any, Any] = {}
+    sample: Sequence[Any] = ()
+
+
+NEW_PARTITION = PartOfPartition()
+
+Merge = Callable[[Segments, MergeContext, PartOfPartition], Iterator[KeyBatch | SumBatch]]
+
+
+class GeneralMerger:
+    """Merges one partition, or one part of it.
+
+    Args:
+        merge_part: merges each part into which this one is divided.
+    """
+
+    def __init__(self, context: MergeContext, part: PartOfPartition, merge_part: Merge) -> None:
+        self._context = context
+        self._part = part
+        self._merge_part = merge_part
+        self._sorts_runs = context.sorts and not part.carried
+        self._overflow = Overflow(
+            context.gauge, context.folder, part.level, context.sorts, self._sorts_runs, part.sample
+        )
+
+    def run(self, segments: Segments) -> Iterator[KeyBatch | SumBatch]:
+        """Yield all keys with their values, in order if the job sorts.
+
+        Raises:
+            Stopped: a key's own methods raised, or two keys have no order.
+            OSError: data that does not fit in memory cannot be written.
+        """
+        with closing(self._overflow) as overflow:
+            if self._sorts_runs and self._part.level < RANGE_LEVELS_MAX:
+                pairs, segments = self._sort_pairs(segments)
+                if pairs is not None and not overflow.has_runs:
+                    yield _group_sorted(pairs)
+                    return
+                if pairs is not None:
+                    overflow.run_in_order(pairs)
+            groups = self._group(segments)
+            if overflow.has_runs:
+                overflow.run(groups)
+            readable(groups)
+            if overflow.merging:
+                yield from self._merge_runs(overflow.merging, groups)
+            else:
+                yield from self._merge_parts(groups)
+            self._context.count_spill(overflow.bytes)
+
+    def _sort_pairs(self, segments: Segments) -> tuple[Pairs | None, Segments]:
+        """Collect pairs without grouping them, as long as their keys can be sorted and hardly
+        repeat. Returns the sorted pairs that are in memory, or None and the segments to group."""
+        pairs = Pairs()
+        taken: list[tuple[int, Segment]] = []
+        for size_bytes, segment in segments:
+            taken.append((size_bytes, segment))
+            if not (_has_different_keys(segment) and pairs.take(segment)):
+                return None, chain(drain(taken), segments)
+            if self._context.is_memory_short(size_bytes):
+                are_different = are_mostly_different(pairs.keys)
+                if not _try_to_sort(pairs):
+                    return None, chain(drain(taken), segments)
+                taken.clear()
+                self._overflow.run_in_order(pairs)
+                if not are_different:
+                    return None, segments
+        if are_mostly_different(pairs.keys) and _try_to_sort(pairs):
+            return pairs, segments
+        return None, drain(taken)
+
+    def _group(self, segments: Segments) -> Groups:
+        """Group the segments. Returns the groups that are still in memory."""
+        groups = Groups()
+        for size_bytes, segment in segments:
+            lists = segment.lists
+            try:
+                groups.take(*lists)
+            except MapReduceError:
+                raise
+            except Exception as error:  # a user's __eq__ or __hash__, perhaps in C code
+                fault = fault_of(error, ReduceError)
+                raise (
+                    fault or Stopped(ReduceError, "while grouping keys", original=error)
+                ) from error
+            if self._context.is_memory_short(size_bytes):
+                self._overflow.relieve(groups)
+        return groups
+
+    def _merge_runs(self, runs: SortedRuns, groups: Groups) -> Iterator[KeyBatch]:
+        """Yield the keys of the sorted runs, and among them those of the groups."""
+        others = sorted_keys(groups)
+        total_bytes, done_bytes, start = max(1, runs.held_bytes), 0, 0.0
+        blocks = whole(runs.merged(), self._context.gauge, self._overflow.values)
+        for keys, lists, read_bytes in blocks:
+            if others and keys:
+                for key in others[: (cut := bisect_left(others, keys[-1]))]:
+                    keys.insert(index := bisect_left(keys, key), key)
+                    lists.insert(index, groups[key])
+                del others[:cut]
+            done_bytes += read_bytes
+            end = min(1.0, done_bytes / total_bytes)
+            yield KeyBatch(keys, lists, start, end)
+            start = end
+        yield KeyBatch(others, [groups[key] for key in others], start, 1.0)
+
+    def _merge_parts(self, groups: Groups) -> Iterator[KeyBatch | SumBatch]:
+        """Yield the groups that are in memory, and then those of each part on disk."""
+        overflow, runs = self._overflow, self._overflow.runs
+        groups.update(self._part.carried)
+        carried = self._take_by_range(groups)
+        yield self._take_all(groups, end=0.0 if runs.runs else 1.0)
+        done_bytes, samples = 0, overflow.samples_of_parts()
+        for number in range(runs.partitions if runs.runs else 0):
+            start, share = done_bytes / runs.bytes, runs.bytes_of(number) / runs.bytes
+            done_bytes += runs.bytes_of(number)
+            segments = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
+            part = PartOfPartition(overflow.level + 1, carried.get(number, {}), samples[number])
+            for batch in self._merge_part(segments, self._context, part):
+                if isinstance(batch, KeyBatch):
+                    start_in_whole, end = start + share * batch.start, start + share * batch.end
+                    batch = batch._replace(start=start_in_whole, end=end)
+                yield batch
+
+    def _take_by_range(self, groups: Groups) -> dict[int, Mapping[Any, Any]]:
+        """If parts are ranges of keys, remove all groups, and return them by their parts."""
+        ranges = self._overflow.ranges
+        if ranges is None:
+            return {}
+        by_part = [{key: groups[key] for key in keys} for keys in ranges.stretches(groups)]
+        groups.clear()
+        return dict(enumerate(by_part))
+
+    def _take_all(self, groups: Groups, end: float) -> KeyBatch:
+        if self._context.sorts:
+            keys = sorted_keys(groups)
+            lists = list(map(groups.__getitem__, keys))
+        else:
+            keys, lists = list(groups), list(groups.values())
+        groups.clear()
+        return KeyBatch(keys, lists, 0.0, end)
+
+
+def _has_different_keys(segment: Segment) -> bool:
+    return segment.counts is None or len(segment.keys) >= KEYS_SHARE_MIN * len(segment.values)
+
+
+def _try_to_sort(pairs: Pairs) -> bool:
+    """Sort the pairs. Returns False if their keys cannot be compared."""
+    try:
+        pairs.sort()
+    except NotInOrder:
+        return False
+    return True
+
+
+def _group_sorted(pairs: Pairs) -> KeyBatch:
+    """Take the groups out of sorted pairs."""
+    (keys, counts), values = grouped(pairs.keys), pairs.values
+    pairs.clear()
+    if len(keys) == len(values):
+        return KeyBatch(keys, [[value] for value in values])
+    ends = accumulate(counts, initial=0)
+    return KeyBatch(keys, [values[first:last] for first, last in pairwise(ends)])

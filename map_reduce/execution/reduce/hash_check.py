@@ -1,0 +1,47 @@
+"""Checks that keys have the same hashes here as in the process that wrote their segment.
+
+If they do not, equal keys can be in different partitions, and would not be reduced together.
+"""
+
+from __future__ import annotations
+
+from map_reduce.errors import BadKeyError, ConfigError
+from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.shuffle.keys import PLAIN, fingerprint_of, is_of_plain_keys
+from map_reduce.execution.shuffle.segments import HASHES, Header, Segment
+
+
+def check_hashes(header: Header, segment: Segment, source: str) -> None:
+    """Compare the fingerprint in a segment's header with that of its keys in this process.
+
+    Raises:
+        Stopped: the hash of a user's class of keys differs.
+        ConfigError: the hashes of str and bytes differ.
+    """
+    if is_of_plain_keys(header.hashes):
+        return
+    keys = segment.keys
+    if fingerprint_of(keys) % HASHES == header.hashes:
+        return
+    kinds = {type(key): key for key in reversed(keys) if type(key) not in PLAIN}
+    if not kinds:
+        raise ConfigError(
+            "str or bytes keys have different hashes here and in the process that wrote "
+            f"{source}: the worker processes differ in PYTHONHASHSEED or in their build of "
+            "Python, so equal keys would not be reduced together. Run the same Python on all "
+            "nodes"
+        )
+    kind, key = next(reversed(kinds.items()))
+    others = "" if len(kinds) == 1 else " (or of " + _names(list(kinds)[:-1]) + ")"
+    raise Stopped(
+        BadKeyError,
+        f"in reduce, a key such as {shown(key)}",
+        f"the hash of keys of type {kind.__qualname__}{others} differs between processes, so "
+        "equal keys would not be reduced together; compute its __hash__ only from strings, "
+        "bytes, numbers and tuples of these, not from None (before Python 3.12), id() or "
+        "other objects",
+    )
+
+
+def _names(kinds: list[type]) -> str:
+    return ", ".join(kind.__qualname__ for kind in kinds)
