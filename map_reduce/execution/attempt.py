@@ -18,50 +18,35 @@ from __future__ import annotations
 import gc
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 from map_reduce.counters import counting, pausing, telling
-from map_reduce.errors import (
-    ClusterError,
-    InputError,
-    MapError,
-    MapReduceError,
-    ReduceError,
-)
+from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
 from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.batches import Batch, batches_of, name_of, origin_of
+from map_reduce.execution.batches import Batch, batches_of, origin_of
 from map_reduce.execution.doubts import UnconfirmedRecords
-from map_reduce.execution.failures import (
-    Stopped,
-    classify_own,
-    failed_with,
-    failure_of,
-    let_go,
-    memory_advice,
-    on,
-    shown,
-)
+from map_reduce.execution.error_text import memory_advice, on
+from map_reduce.execution.failures import Stopped, classify_own, failed_with, failure_of, let_go
 from map_reduce.execution.faults import Fault
-from map_reduce.execution.functions import (
-    LoadedFunctions,
-    prepare,
-)
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.key_origins import origins
+from map_reduce.execution.lifecycle import prepare
 from map_reduce.execution.map.output import MapOutputWriter
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.map.task import MappedSplit, MapTask
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.reduce.output import writer_for
 from map_reduce.execution.reduce.reducer import ReduceTask
-from map_reduce.execution.shuffle.keys import KeyFault, fault_of
+from map_reduce.execution.shuffle.key_errors import KeyFault, fault_of
 from map_reduce.execution.shuffle.memory import Gauge, MemoryGauge, bound_of
 from map_reduce.execution.shuffle.ranges import RangePartitioner, Unsortable
-from map_reduce.execution.shuffle.sources import Sources, UselessSources
-from map_reduce.execution.shuffle.spill import Runs, Spiller, decoded_whole
+from map_reduce.execution.shuffle.runs import Runs, decoded_whole
+from map_reduce.execution.shuffle.sources import Sources, UselessSources, source_names
+from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.work_stealing import Extent
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
@@ -82,10 +67,6 @@ from map_reduce.messages.work import (
     Work,
     size_bytes_of,
 )
-from map_reduce.pickling import dumps
-
-# ------------------------------------------------------------------ the attempt
-
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -131,8 +112,7 @@ def run_attempt(
         ):
             prepare(functions, output.parent)
             gauge = gauge or MemoryGauge(bound_of(order.memory_mb_max, slots=1))
-            given = order, local, output, tracker, functions, counted, gauge, small
-            return _Attempt(*given).run()
+            return _Attempt(order, local, output, tracker, functions, counted, gauge, small).run()
     except Stopped as stopped:
         tight = stopped.is_out_of_memory
         if tight:
@@ -160,7 +140,7 @@ def run_attempt(
 
 
 def extent_of(work: Work) -> Extent:
-    """The records that an attempt maps."""
+    """Return the window of the records that an attempt maps."""
     if isinstance(work, MapWork):
         size_bytes = size_bytes_of(work.split)
         return Extent(work.first, work.last, work.patience_s, size_bytes)
@@ -170,6 +150,8 @@ def extent_of(work: Work) -> Extent:
 
 
 class _Attempt:
+    """Carries out one order. The arguments are those of :func:`run_attempt`."""
+
     def __init__(
         self,
         order: StartAttempt,
@@ -203,6 +185,7 @@ class _Attempt:
             raise stopped.told_from(whence) if whence else stopped from stopped.__cause__
 
     def _run_as_told(self) -> tuple[Outcome, Path | None]:
+        """Run the work, and start over with a filter if a record fails and may be skipped."""
         skipping = self._skipping
         if skipping is None:
             return self._run()
@@ -302,7 +285,7 @@ class _Attempt:
         return task.run(on_restart=self._restart)
 
     def _restart(self) -> None:
-        """Forget the task effects of the user's functions so far, which are called again."""
+        """Forget the side effects of the user's functions so far, which are called again."""
         self._counted.clear()
         self._tracker.begins_anew()
 
@@ -387,56 +370,3 @@ def _seldom_collecting() -> Iterator[None]:
     finally:
         gc.set_threshold(*before)
         gc.unfreeze()
-
-
-# ----------------------------------------------------------------------
-# Which records gave the keys that cannot be compared, found out after the error.
-
-
-def origins(work: Work, local: LocalInput, functions: LoadedFunctions, keys: Sequence[Any]) -> str:
-    """Say which record or map output gave each key, or return "" if that cannot be found.
-
-    This maps the split again, up to these records.
-    """
-    found: dict[int, str] = {}
-    try:
-        for key, name in _named(work, local, functions):
-            for number, wanted in enumerate(keys):
-                if number not in found and _is(key, wanted):
-                    found[number] = f"{shown(wanted)} is from {name}"
-            if len(found) == len(keys):
-                break
-    except Exception:  # noqa: BLE001  report the original error instead
-        return ""
-    return " and ".join(found[number] for number in sorted(found))
-
-
-def _is(key: Any, wanted: Any) -> bool:
-    """Whether this is the same key, or a copy. Compares the pickled keys if ``==`` raises."""
-    if type(key) is not type(wanted):
-        return False
-    try:
-        return bool(key == wanted)
-    except Exception:  # noqa: BLE001  this is the error to explain
-        return dumps(key) == dumps(wanted)
-
-
-def _named(work: Work, local: LocalInput, functions: LoadedFunctions) -> Iterator[tuple[Any, str]]:
-    if isinstance(work, MapWork | WholeWork):
-        for batch in batches_of(work.split, local.split):
-            for at, value in enumerate(batch.values):
-                for key, _ in functions.map(batch.keys[at], value):
-                    yield key, f"{name_of(work.split, batch, at)} ({shown(value)})"
-    elif isinstance(work, ReduceWork):
-        names = source_names(work)
-        partitions = range(work.first_partition, work.last_partition)
-        sources = Sources(local.sources, names, partitions)
-        for partition in partitions:
-            for _, segment, name in sources.segments(partition):
-                for key in segment.keys:
-                    yield key, name
-
-
-def source_names(work: ReduceWork) -> list[str]:
-    """Names of the work's sources, for messages."""
-    return [f"map output {source.name} of node {source.node}" for source in work.sources]

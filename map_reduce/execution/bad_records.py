@@ -16,24 +16,11 @@ If a combiner raises for some values, nothing is left out: reduce gets the value
 
 from __future__ import annotations
 
-from map_reduce.errors import (
-    BadRecordsError,
-    InputChangedError,
-    InputError,
-)
+from map_reduce.errors import BadRecordsError, InputChangedError, InputError
 from map_reduce.execution.doubts import Doubts
-from map_reduce.execution.failures import (
-    Stopped,
-    classify_own,
-)
+from map_reduce.execution.failures import Stopped, classify_own
 from map_reduce.execution.faults import Fault
-from map_reduce.messages.work import (
-    BAD_RECORDS_KEPT_MAX,
-    BadRecord,
-    Skipping,
-    Suspect,
-    Tally,
-)
+from map_reduce.messages.work import BAD_RECORDS_KEPT_MAX, BadRecord, Skipping, Suspect, Tally
 
 NAMED_MAX = 5
 

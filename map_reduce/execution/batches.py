@@ -1,4 +1,4 @@
-"""Reads a split as batches of records, and tracks which of them an attempt maps."""
+"""Reads a split as batches of records."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
-from map_reduce.execution.failures import shown
+from map_reduce.execution.error_text import shown
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.work import (
     BlockItems,
@@ -98,7 +98,7 @@ class Lump(NamedTuple):
 
     data: bytes
     bytes_in: int
-    """See Batch."""
+    """How many bytes of the split were read up to the end of this chunk."""
 
     place: str
     """The file's path, and where in it the numbers of lines begin if that is not its beginning."""
@@ -212,7 +212,7 @@ def _items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iter
 
 
 def _parts(file: BinaryIO) -> Iterator[Batch]:
-    """Read pickled ([keys], [values]), one after another (``execution/shuffle/segments.py``)."""
+    """Read pickled ([keys], [values]), one after another (``reduce/output.py``)."""
     with file:
         end = file.seek(0, io.SEEK_END)
         file.seek(0)
@@ -222,9 +222,6 @@ def _parts(file: BinaryIO) -> Iterator[Batch]:
             keys, values = load(file, what, InputUnreadableError)
             yield Batch(range(position, position + len(keys)), keys, values, file.tell())
             position += len(keys)
-
-
-# ---------------------------------------------------------------------- text
 
 
 class LinesOnDemand(Sequence[str]):
@@ -265,7 +262,7 @@ def _on_demand(data: bytes) -> LinesOnDemand | None:
 def _records(
     lines: Lines, pieces: Iterable[PieceAt], number: int
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
-    """Do what :meth:`RecordKind.read` does."""
+    """Yield batches of records, each with their numbers and the bytes read so far."""
     if compiled is None or not lines.is_plain or lines.format.rows.kind:
         yield from kind_of(lines.format).read(lines, pieces, number)
         return

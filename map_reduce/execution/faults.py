@@ -15,6 +15,40 @@ from types import ModuleType, TracebackType
 
 from map_reduce.pickling import HERE
 
+CHAIN_LENGTH_MAX = 100
+
+_NODE_ERRNOS = frozenset(
+    (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOBUFS)
+)
+
+_NODE_MESSAGES = re.compile(
+    r"cannot open shared object file|undefined symbol|invalid ELF header|wrong ELF class"
+    r"|\.so[.\d]*: (file too short|failed to map|cannot )|version `\w+_[\d.]+' not found|dlopen\("
+    r"|[Cc]annot load library|No space left on device|Disk quota exceeded|Too many open files"
+    r"|database or disk is full|can't start new thread|No usable temporary directory"
+)
+"""For libraries that report these faults without an error number."""
+
+_RESOURCE_ERRORS = (
+    FileNotFoundError,
+    FileExistsError,
+    IsADirectoryError,
+    NotADirectoryError,
+    PermissionError,
+)
+
+_RESOURCE_CLASSES = re.compile(
+    r"CalledProcessError|ZoneInfoNotFound|OperationalError|Credential|ExecutableNotFound"
+)
+
+_RESOURCE_MESSAGES = re.compile(
+    r"No such file or directory|Permission denied|unsupported locale|unknown encoding|CUDA"
+)
+
+_DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
+
+_ACCESS_DENIED = (401, 403, 407)
+
 
 class Fault(IntEnum):
     """The possible cause of an error. In a chain of exceptions, the highest value counts."""
@@ -44,36 +78,6 @@ class Fault(IntEnum):
     def is_temporary(self) -> bool:
         """Whether another attempt on the same node can succeed."""
         return self in (Fault.TEMPORARY, Fault.ENVIRONMENT)
-
-
-CHAIN_LENGTH_MAX = 100
-
-_NODE_ERRNOS = frozenset(
-    (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOBUFS)
-)
-_NODE_MESSAGES = re.compile(
-    r"cannot open shared object file|undefined symbol|invalid ELF header|wrong ELF class"
-    r"|\.so[.\d]*: (file too short|failed to map|cannot )|version `\w+_[\d.]+' not found|dlopen\("
-    r"|[Cc]annot load library|No space left on device|Disk quota exceeded|Too many open files"
-    r"|database or disk is full|can't start new thread|No usable temporary directory"
-)
-"""For libraries that report these faults without an error number."""
-
-_RESOURCE_ERRORS = (
-    FileNotFoundError,
-    FileExistsError,
-    IsADirectoryError,
-    NotADirectoryError,
-    PermissionError,
-)
-_RESOURCE_CLASSES = re.compile(
-    r"CalledProcessError|ZoneInfoNotFound|OperationalError|Credential|ExecutableNotFound"
-)
-_RESOURCE_MESSAGES = re.compile(
-    r"No such file or directory|Permission denied|unsupported locale|unknown encoding|CUDA"
-)
-_DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
-_ACCESS_DENIED = (401, 403, 407)
 
 
 def classify(error: BaseException | None) -> Fault:

@@ -1,26 +1,25 @@
 """Loads the user's functions in a worker process.
 
-Every process does this, so all that it needs is imported here, and thus in the template.
+Every process does this, so all that it needs is imported here, and thus in the fork server.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from map_reduce import reducers
-from map_reduce.counters import Begun, PerTask, PlainSum, nothing_more
-from map_reduce.errors import (
-    FunctionError,
-)
-from map_reduce.execution.failures import let_go, memory_advice
-from map_reduce.execution.shuffle.disk_list import Values
-from map_reduce.execution.shuffle.serialization import load, read_iterator
+from map_reduce.counters import PlainSum
+from map_reduce.errors import FunctionError
+from map_reduce.execution.error_text import memory_advice
+from map_reduce.execution.failures import let_go
+from map_reduce.execution.map.counting import Ones
+from map_reduce.execution.reduce.formatting import Formatted, unformatted
+from map_reduce.execution.reduce.secondary_sort import InOrder
+from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival
-from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
-from map_reduce.writers.text import line_of, split_format
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -98,7 +97,7 @@ def prepared(
     sort_values: Any = False,
     save_as: Any = "",
 ) -> LoadedFunctions:
-    """The functions as the engine calls them. A ready-made reducer adds its combiner. If the job
+    """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
     functions = _combining(map, reduce, combine, sorts, sort_values)
     if save_as:
@@ -118,145 +117,6 @@ def _combining(
     if ready:
         combine = reduce.combine if reduce.combines else None
     return LoadedFunctions(map, reduce, combine, sorts)
-
-
-class InOrder:
-    """A reduce function that gets each key's values sorted by ``key``, or by themselves if it is
-    None. Equal values stay in the order of the sequential run."""
-
-    def __init__(
-        self, reduce: Callable[[Any, list[Any]], Any], key: Callable[[Any], Any] | None
-    ) -> None:
-        self.reduce = reduce
-        self.key = key
-
-    def __call__(self, key: Any, values: Sequence[Any]) -> Any:
-        if len(values) > 1:
-            try:
-                if isinstance(values, Values):
-                    self._sort_on_disk(values)
-                else:
-                    values = in_order(values, self.key)
-            except IncomparableError as error:
-                raise TypeError(
-                    f"the values cannot be sorted, which sort_values requires: {error}"
-                ) from None
-        return self.reduce(key, values)  # type: ignore[arg-type]
-
-    def _sort_on_disk(self, values: Values) -> None:
-        """Sort values that do not fit in memory: parts are sorted and then merged."""
-        by = self.key
-        ranks: set[Key | None] = set()
-
-        def sort(part: list[Any]) -> list[Any]:
-            ranks.add(ranks_of(part if by is None else [by(value) for value in part]))
-            return in_order(part, by)
-
-        def merged_by() -> Key | None:
-            """The fastest sort key that is right for all parts."""
-            ranked = next((way for way in (Ranked, rank) if way in ranks), None)
-            if by is None or ranked is None:
-                return by or ranked
-            return lambda value: ranked(by(value))
-
-        values.sort_with(sort, merged_by)
-
-
-def prepare(functions: LoadedFunctions, folder: Path) -> None:
-    """Prepare the functions that have a start and an end in each task."""
-    for function in (functions.map, functions.reduce):
-        while isinstance(function, InOrder | Formatted):
-            function = function.reduce
-        if isinstance(function, PerTask):
-            function.prepare(folder)
-
-
-def begun(function: Any) -> Begun:
-    """Start a map or reduce function for one task."""
-    if isinstance(function, PerTask):
-        return function.begin()
-    if isinstance(function, InOrder):
-        inner = begun(function.reduce)
-        return Begun(InOrder(inner.call, function.key), inner.end)
-    if isinstance(function, Formatted):
-        inner = begun(function.reduce)
-        formatted = Formatted(inner.call, function.form)
-
-        def end() -> Iterable[tuple[Any, Any]]:
-            return ((key, formatted.text(key, result)) for key, result in inner.end())
-
-        return Begun(formatted, end)
-    return Begun(function, nothing_more)
-
-
-class Ones:
-    """A map function that replaces all values by 1, so that adding them up counts them."""
-
-    def __init__(self, map: Callable[[Any, Any], Any]) -> None:
-        self.map = map
-
-    def __call__(self, key: Any, value: Any) -> Any:
-        pairs = self.map(key, value)
-        try:
-            return map(_with_one, pairs)
-        except TypeError:
-            return pairs  # not pairs: the caller reports that
-
-
-def _with_one(pair: Any) -> Any:
-    is_pair = isinstance(pair, tuple | list) and len(pair) == 2
-    return (pair[0], 1) if is_pair else pair
-
-
-# ----------------------------------------------------------------------
-# Results as text, written by the reduce tasks.
-#
-# In a job with ``save_as``, the text of a key's result replaces the result at once, as if reduce
-# had returned it. So if a result does not fit the format, reduce fails at that key, with the usual
-# messages, retries and left-out records. The task's output is then the bytes of a file, which no
-# process has to unpickle and encode again. It is committed like all results, so there is one file
-# for each task, however many attempts it had.
-
-
-Form = Literal["jsonl", "text", "csv", "csv-raw", "lines", "parquet"]
-Packing = Literal["", "gz", "zst"]
-
-
-class Formatted:
-    """A reduce function that returns its result as text in this format; for Parquet, the result
-    itself if it fits."""
-
-    def __init__(self, reduce: Callable[[Any, Any], Any], format: str) -> None:
-        self.reduce = reduce
-        self.form: Form
-        self.packing: Packing
-        self.form, self.packing = split_format(format)  # type: ignore[assignment]
-        self._line = _line_of(self.form)
-
-    def __call__(self, key: Any, values: Any) -> Any:
-        return self.text(key, self.reduce(key, values))
-
-    def text(self, key: Any, result: Any) -> Any:
-        """A result as it is written to the file."""
-        return self._line(key, read_iterator(result))
-
-
-def _line_of(form: str) -> Callable[[Any, Any], Any]:
-    if form != "parquet":
-        return line_of(form)
-    from map_reduce.writers.arrow import fitting  # late: few jobs write Parquet
-
-    return fitting
-
-
-def format_of(reduce: Any) -> Form | None:
-    """The text format of a function's results, or None if it has none."""
-    return reduce.form if isinstance(reduce, Formatted) and reduce.form != "parquet" else None
-
-
-def unformatted(function: Any) -> Any:
-    """The user's own reduce function."""
-    return function.reduce if isinstance(function, Formatted) else function
 
 
 def adds_up(functions: LoadedFunctions) -> bool:

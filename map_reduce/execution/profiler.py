@@ -1,4 +1,9 @@
-"""Measures the time that is spent in user code, by sampling."""
+"""Measures the time that is spent in user code, by sampling.
+
+For a profile, the watcher thread samples the main thread a hundred times a second. It adds the
+time since its last sample to the functions that run then, callers before callees. This does not slow down the attempt's
+loops.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,12 @@ LOOK_INTERVAL_S = 0.05
 _MACHINERY = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
 _LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 _INSTALLED = tuple(os.path.join(_LIBRARY, f"{who}-packages", "") for who in ("site", "dist"))
+
+PROFILE_INTERVAL_S = 0.01
+
+DEPTH_MAX = 50
+
+NAME_CHARACTERS_MAX = 100
 
 
 def users_frames(frame: FrameType | None) -> list[FrameType]:
@@ -29,7 +40,7 @@ def users_frames(frame: FrameType | None) -> list[FrameType]:
 
 
 class Watch:
-    """The time in user code of one attempt. One thread looks, and others can read at any time.
+    """The time in user code of one attempt. One thread samples, and others can read at any time.
 
     Args:
         began_s: the current time of any clock that never runs backwards.
@@ -43,7 +54,7 @@ class Watch:
         self._looked_s = began_s
 
     def look(self, frame: FrameType | None, now_s: float) -> None:
-        """Add the time since the last look. ``frame``: the watched thread's innermost one."""
+        """Add the time since the last sample. ``frame``: the watched thread's innermost one."""
         passed_s = now_s - self._looked_s
         self._looked_s = now_s
         self.watched_s += passed_s
@@ -51,19 +62,6 @@ class Watch:
             self.in_user_code_s += passed_s
             if self.profile is not None:
                 self.profile.add(frames, passed_s)
-
-
-# ----------------------------------------------------------------------
-# The time in each of the user's functions.
-#
-# The watcher looks at the main thread a hundred times a second, and adds the time since its last
-# look to the functions that run then, callers before callees. This does not slow down the attempt's
-# loops.
-
-
-PROFILE_INTERVAL_S = 0.01
-DEPTH_MAX = 50
-NAME_CHARACTERS_MAX = 100
 
 
 class Profile:

@@ -1,4 +1,10 @@
-"""Tracks how far an attempt is, for other threads of its process."""
+"""Tracks how far an attempt is, for other threads of its process.
+
+User functions are called by C code (``map(function, keys, values)``) that takes the records from
+a list iterator. Python's iterators know how many items are left (``__length_hint__``). So any
+thread can find out at any time which record is being processed, and the loop itself does not
+count.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +17,6 @@ from map_reduce.counters import Tell
 from map_reduce.execution.work_stealing import LOOK_AFTER_S, Extent
 from map_reduce.messages.work import Rest
 
-# ----------------------------------------------------------------------
-# The progress of an attempt, measured at no cost to its inner loops.
-#
-# User functions are called by C code (``map(function, keys, values)``) that takes the records from
-# a list iterator. Python's iterators know how many items are left (``__length_hint__``). So any
-# thread can find out at any time which record is being processed, and the loop itself does not
-# count.
-
-
 SHARED_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
 
@@ -28,10 +25,10 @@ LOST_SHARE = 2
 
 
 class Stretch(NamedTuple):
-    """A run of records that is being processed."""
+    """The position in the batch of records or keys that is being processed."""
 
     before: int
-    """How many records were done before this stretch."""
+    """How many records were done before this batch."""
 
     length: int
     rest: object
@@ -41,10 +38,10 @@ class Stretch(NamedTuple):
     """Describes a record by its position, counted from 0."""
 
     bytes_before: int
-    """Input bytes read before this stretch."""
+    """Input bytes read before this batch."""
 
     bytes_in: int
-    """Input bytes read so far, including this stretch."""
+    """Input bytes read so far, including this batch."""
 
     since_s: float | None = None
     """Since when its keys are reduced; None if it is mapped."""
@@ -61,14 +58,14 @@ TakeNote = Callable[[str, int, str, str], None]
 
 
 def nowhere() -> None:
-    """The origin if no record is being mapped."""
+    """Return None: the origin if no record is being mapped, and a callback that does nothing."""
 
 
 class Tracker:
     """An attempt's state, which a watcher thread can read at any time.
 
     Attributes:
-        note: in a careful attempt, called before each record is mapped and each key reduced.
+        note: in an attempt that traces records, called before each record is mapped and each key reduced.
         extent: the records to map; the watcher can give some back.
         origin: the origin of the record that is being mapped, or None.
         begins_anew: called before the attempt repeats calls of the user's functions.
@@ -87,11 +84,11 @@ class Tracker:
         self._has_shared = False
 
     def enter(self, stretch: Stretch) -> None:
-        """Start a new stretch."""
+        """Start a new batch."""
         self._stretch = stretch
 
     def share(self, now_s: float) -> Rest | None:
-        """Say once that keys are so slow that the reduce should start over with several tasks.
+        """Report once that keys are so slow that the reduce should start over with several tasks.
 
         It must take far longer than the time that this would lose.
         """
@@ -115,7 +112,7 @@ class Tracker:
 
     @property
     def bytes_in(self) -> int:
-        """About how many input bytes were started. Records of a stretch count as equally long."""
+        """About how many input bytes were started. Records of a batch count as equally long."""
         stretch = self._stretch
         if not stretch.length:
             return stretch.bytes_in

@@ -1,4 +1,12 @@
-"""Lets a slow map task give its remaining records to other workers."""
+"""Lets a slow map task give its remaining records to other workers.
+
+The mapping thread takes records from an iterator in C. If the records are slow
+(``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun: it
+takes all that are left from the same iterator, in one call into C code that nothing can
+interrupt. So each record is taken by exactly one of the two threads, and the records given back
+are the last ones. The mapping thread then sees the end of its range, and of its input. A lock
+guards all other shared data; it is taken once for each range of records.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +20,16 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import Pace
-from map_reduce.messages.work import (
-    Rest,
-)
+from map_reduce.messages.work import Rest
 
-# ----------------------------------------------------------------------
-# Tracks which records of its split an attempt maps, and gives some back for other attempts.
-#
-# The mapping thread takes records from an iterator in C. If the records are slow
-# (``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun: it
-# takes all that are left from the same iterator, in one call into C code that nothing can
-# interrupt. So each record is taken by exactly one of the two threads, and the records given back
-# are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock
-# guards all other shared data; it is taken once for each stretch of records.
+LOOK_AFTER_S = 0.02
+"""An attempt that has mapped for less time cannot be judged yet."""
+
+STUCK_S = 0.1
+"""A record that takes longer is heavy, even after many light ones."""
+
+REST_S_MIN = 0.05
+"""Less work than this is not worth giving to another worker."""
 
 
 class _Read(NamedTuple):
@@ -57,7 +62,7 @@ class RecordRange(NamedTuple):
 
 
 class Remainder:
-    """The rest of a stretch: records still to be taken, and those given back."""
+    """The rest of a range: records still to be taken, and those given back."""
 
     __slots__ = ("given_back", "values")
 
@@ -70,15 +75,6 @@ class Remainder:
 
 
 NOTHING_LEFT = Remainder(iter([]))
-
-LOOK_AFTER_S = 0.02
-"""An attempt that has mapped for less time cannot be judged yet."""
-
-STUCK_S = 0.1
-"""A record that takes longer is heavy, even after many light ones."""
-
-REST_S_MIN = 0.05
-"""Less work than this is not worth giving to another worker."""
 
 
 def is_heavy(
@@ -102,7 +98,9 @@ def is_heavy(
 
 
 class Extent:
-    """The records first … last - 1 of a split, or all from the first on.
+    """The records of a split that an attempt maps: first … last - 1, or all from the first on.
+
+    The watcher thread calls :meth:`give_back`, and the mapping thread all other methods.
 
     Args:
         patience_s: the average time for a record; slower ones are given back.
@@ -129,9 +127,7 @@ class Extent:
         self._began_s = 0.0  # when its first record began
         self._since_s: float | None = None  # since when it is mapped; None while more is read
         self._spent_s = 0.0  # time spent on mapping before that
-        self._seen = 0, 0.0  # records begun at the last look, and since when
-
-    # ------------------------------------------------------------------ the thread that maps
+        self._seen = 0, 0.0  # records begun at the last check, and since when
 
     def parts(self, batches: Iterator[Batch], pace: Pace | None = None) -> Iterator[RecordRange]:
         """Yield the extent's records, for a first or later pass over the split.
@@ -217,8 +213,6 @@ class Extent:
         with self._lock:
             self._part = self._since_s = None
 
-    # ------------------------------------------------------------------ the thread that watches
-
     def give_back(self, now_s: float) -> Rest | None:
         """Give back the records that have not begun, if that is worthwhile. Returns them.
 
@@ -237,7 +231,7 @@ class Extent:
             spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._seen[1]
             if not is_heavy(spent_s, begun, left, self._patience_s, at_hand_s):
                 return None
-            self._left.given_back += len(list(self._left.values))  # in one C call: see above
+            self._left.given_back += len(list(self._left.values))  # atomic: one call into C
             taken = part.start + len(part.batch.values) - self._left.given_back
             self._last = read.number + taken
             self.rest = Rest(

@@ -15,7 +15,8 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
-from map_reduce.execution.failures import failed_with, let_go, memory_advice, on, said, sendable
+from map_reduce.execution.error_text import memory_advice, on, said, sendable
+from map_reduce.execution.failures import failed_with, let_go
 from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.work import AttemptId, BadRecord, Failed, Failure, StartAttempt, Suspect
 

@@ -10,8 +10,8 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce.execution.failures import Stopped
-from map_reduce.execution.functions import Formatted
 from map_reduce.execution.reduce import output
+from map_reduce.execution.reduce.formatting import Formatted
 from map_reduce.execution.reduce.output import writer_for
 
 

@@ -23,19 +23,15 @@ from typing import Any
 
 from map_reduce import maps
 from map_reduce.execution.batches import Lump
-from map_reduce.execution.functions import LoadedFunctions, Ones
+from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.collectors.contract import RestartNeeded
 from map_reduce.execution.map.collectors.sums import SumTableCollector
+from map_reduce.execution.map.counting import Ones
 from map_reduce.execution.progress import Stretch, Tracker
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.execution.shuffle.tables import (
-    SumTable,
-)
+from map_reduce.execution.shuffle.tables import SumTable
 from map_reduce.messages.work import HEAVY_S
 from map_reduce.util.native import compiled, lines_of
-
-# ------------------------------------------------------------------ ready-made maps
-
 
 LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """How many lines are counted between two checks of memory."""
@@ -44,7 +40,7 @@ RARE = 16
 """A text is rare if at most one in this many lines has it."""
 
 FIELD_MAX = 1 << 30
-"""Fields with higher numbers, which no line has, are left to the ordinary way."""
+"""Fields with higher numbers, which no line has, are left to the map loop."""
 
 HEAVY_AFTER_S = 1.0
 """Lines are called slow only after they have taken this long together."""
@@ -104,10 +100,10 @@ class TextCounter:
         added = table.add_from(zip(found, repeat(1), strict=False))
         heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
         if not isinstance(added, int) or time.monotonic() - began_s > heavy_s:
-            raise RestartNeeded  # in the ordinary way, slow records can be given to others
+            raise RestartNeeded  # in the map loop, slow records can be given to others
 
     def _enter(self, lump: Lump, lines: list[str]) -> Iterator[str]:
-        """Yield these lines of a lump one by one, so that other threads can see the progress."""
+        """Yield these lines of a chunk one by one, so that other threads can see the progress."""
 
         def name(at: int) -> str:
             last = lump.first_line + lump.lines - 1

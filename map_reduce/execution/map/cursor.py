@@ -16,7 +16,8 @@ from typing import Any
 from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.batches import Batch, is_numbered, key_of, name_of, origin_of
-from map_reduce.execution.failures import Spot, Stopped, shown
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Spot, Stopped
 from map_reduce.execution.progress import Stretch, TakeNote, Tracker
 from map_reduce.execution.shuffle.memory import Pace
 from map_reduce.execution.work_stealing import Remainder
@@ -29,7 +30,7 @@ class SplitCursor:
     """The position of a map task in its split.
 
     Args:
-        note: is cleared before records are read, so that a crash in reading blames none.
+        note: is cleared before records are read, so that a crash in reading is traced to no record.
 
     Attributes:
         batch: the records that are being mapped; empty before the first and after the last.

@@ -6,9 +6,10 @@ import re
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError, MapError
-from map_reduce.execution.failures import Stopped, frames_of, shown
+from map_reduce.execution.error_text import frames_of, shown
+from map_reduce.execution.failures import Stopped
 from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.shuffle.keys import method_of
+from map_reduce.execution.shuffle.key_errors import method_of
 
 PAIR_TYPES = (tuple, list)
 """A pair has one of these types. A str, set or dict with two items would unpack, but is a mistake."""

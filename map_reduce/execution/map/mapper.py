@@ -1,6 +1,6 @@
 """The map loop: calls the user's map function for each record, and hands its pairs to a collector.
 
-The loop is the one that a careful programmer would write by hand::
+The loop is the one that a programmer would write by hand::
 
     for key, record in batch:
         add(map(key, record))

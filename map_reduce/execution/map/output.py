@@ -1,4 +1,7 @@
-"""Writes the output of a map task: to a file, or into memory while it is small."""
+"""Writes the output of a map task: to a file, or into memory while it is small.
+
+Creating, moving and deleting a file takes longer than a small task.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from map_reduce.messages.local_files import SMALL_BYTES_MAX
-
-# ----------------------------------------------------------------------
-# Writing the output of a map task: to a file, or into memory while it is small.
-#
-# Creating, moving and deleting a file takes longer than a small task.
 
 
 class MapOutputWriter:

@@ -1,4 +1,22 @@
-"""Maps a sample of the input, to choose the key ranges of a job that sorts."""
+"""Maps a sample of the input, to choose the key ranges of a job that sorts.
+
+In a job that sorts, a partition is a range of keys, not of hashes::
+
+    bounds            "f"          "m"          "t"
+    partitions   0     │     1      │     2      │     3
+    keys         … "e" │ "f" … "lz" │ "m" … "sz" │ "t" …
+
+The *bounds* come from a sample of the input that a worker maps before the job begins
+(:func:`sample_bounds`), and are part of the job's specification. They only decide how evenly
+the work is divided: any bounds give the same result. A map task sorts its keys and cuts them at
+the bounds. A reduce task gets its keys as several sorted runs, one after another, which
+Python's sort merges very quickly; then it reduces the keys in order. Partitions are in order,
+and so are their reduce tasks and the parts of the result.
+
+``util/ordering.py`` defines the order. Keys that are not equal, but neither smaller nor larger than
+one another, are in the same range and stay in the order of the sequential run: a map task's
+sort is stable, and its keys come before those of later tasks.
+"""
 
 from __future__ import annotations
 
@@ -8,47 +26,20 @@ import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import accumulate, islice, zip_longest
 from typing import Any
 
 from map_reduce.counters import Begun, PerTask
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.failures import shown
-from map_reduce.execution.functions import LoadedFunctions, begun
-from map_reduce.execution.shuffle.keys import Groups
-from map_reduce.execution.shuffle.ranges import Unsortable
-from map_reduce.execution.shuffle.serialization import (
-    dump_lists,
-)
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.lifecycle import begun
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.ranges import Unsortable, compare
+from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
-from map_reduce.util.ordering import (
-    PLAIN,
-    IncomparableError,
-    in_order,
-    less,
-)
-
-# ----------------------------------------------------------------------
-# Sorts keys, and chooses the ranges of keys that are a sorting job's partitions.
-#
-# In a job that sorts, a partition is a range of keys, not of hashes::
-#
-#     bounds            "f"          "m"          "t"
-#     partitions   0     │     1      │     2      │     3
-#     keys         … "e" │ "f" … "lz" │ "m" … "sz" │ "t" …
-#
-# The *bounds* come from a sample of the input that a worker maps before the job begins
-# (:func:`sample_bounds`), and are part of the job's specification. They only decide how evenly
-# the work is divided: any bounds give the same result. A map task sorts its keys and cuts them at
-# the bounds. A reduce task gets its keys as several sorted runs, one after another, which
-# Python's sort merges very quickly; then it reduces the keys in order. Partitions are in order,
-# and so are their reduce tasks and the parts of the result.
-#
-# ``util/ordering.py`` defines the order. Keys that are not equal, but neither smaller nor larger than
-# one another, are in the same range and stay in the order of the sequential run: a map task's
-# sort is stable, and its keys come before those of later tasks.
-
+from map_reduce.util.ordering import IncomparableError, in_order
 
 SAMPLE_S_MAX = 1.0
 """After this time no more records of a sample are mapped, if there are any keys."""
@@ -62,9 +53,6 @@ SAMPLE_RECORDS_MAX = 4096
 """For each input."""
 
 PAIRS_OF_RECORD_MAX = 1 << 12
-
-# ---------------------------------------------------------------------- the sample
-
 
 Begin = Callable[[int, Batch, int], object]
 """Called before a record is mapped, with the input's number, the batch and the place in it."""
@@ -218,14 +206,6 @@ def _keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
         hash(key)
         compare(key)
     return made
-
-
-def compare(key: Any) -> None:
-    """Raise what the key's own ``<`` raises even for itself. If the key has no order, raise
-    nothing: that is the job's fault, not the record's."""
-    if type(key) not in PLAIN:
-        with suppress(IncomparableError):
-            less(key, key)
 
 
 def _records(batches: Iterator[Batch]) -> Iterator[tuple[Batch, int]]:

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.bad_records import Guard
 from map_reduce.execution.batches import Batch, batches_of, lumps_of
-from map_reduce.execution.functions import LoadedFunctions, Ones, begun
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.lifecycle import begun
 from map_reduce.execution.map.builtin_maps import TextCounter, is_ready_made
 from map_reduce.execution.map.collectors import choose_collector, may_add_up
 from map_reduce.execution.map.collectors.contract import (
@@ -28,6 +29,7 @@ from map_reduce.execution.map.collectors.contract import (
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
+from map_reduce.execution.map.counting import Ones
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector

@@ -1,6 +1,6 @@
 """Keeps values that map can still change out of a combiner and out of a spill.
 
-A value is *unfinished* while user code holds a reference to it (``execution/shuffle/references.py``). It stays in
+A value is *unfinished* while user code holds a reference to it (``shuffle/references.py``). It stays in
 memory as an object. So do the later values of its key, since a key's values have to stay in order.
 
 Some values are unfinished for ever, such as the rows of a lookup table that map returns again and
@@ -17,8 +17,10 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.shuffle.keys import Groups, form_of
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import form_of
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.references import (
     can_change,

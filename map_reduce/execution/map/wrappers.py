@@ -8,12 +8,14 @@ from typing import Any
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.bad_records import Guard
 from map_reduce.execution.batches import Unread
-from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
-from map_reduce.execution.map.sort_sample import compare
 from map_reduce.execution.progress import TakeNote
-from map_reduce.execution.shuffle.keys import Groups, form_of
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import form_of
+from map_reduce.execution.shuffle.ranges import compare
 from map_reduce.execution.shuffle.serialization import SCALARS, pickles, told_of_unpicklable
 from map_reduce.messages.work import BadRecord
 from map_reduce.readers.lines import Undecodable
@@ -78,7 +80,7 @@ class SkippingMap:
             self._try_keys([key for key, _ in pairs])
             if guard.pickling:
                 self._try_pickling(pairs)
-        except BaseException as error:  # noqa: BLE001  the guard raises it or notes it
+        except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
             failure = error if isinstance(error, Stopped) else map_failure(cursor, error, pair)
             guard.uncount(counters)
             # Positions shift on a node that cannot read an earlier file of the split.

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.execution.reduce.output import ResultWriter
+from map_reduce.execution.reduce.totals import Totals
 from map_reduce.execution.shuffle.memory import Gauge
 from map_reduce.execution.shuffle.segments import Segment
-from map_reduce.execution.shuffle.tables import Totals
 
 Segments = Iterator[tuple[int, Segment]]
 """The segments of a partition in the order of splits, each with its size in bytes."""

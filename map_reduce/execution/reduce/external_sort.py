@@ -1,4 +1,21 @@
-"""Sorts pairs that do not fit in memory, by merging sorted runs."""
+"""Sorts pairs that do not fit in memory, by merging sorted runs.
+
+In a job that sorts, a *run* is all pairs that are
+in memory at one time, written in the order of their keys, in pieces. At the end all runs are read
+in parallel, one piece of each at a time. So each pair is written once and read once, in whatever
+order the keys come::
+
+    memory, sorted ──▶ run 0 ─ run 1 ─ … ─ run 63 ──merge──▶ blocks of keys, in order ──▶ reduce
+                                            └─ if there are FAN_IN: one run of the next generation
+
+Pieces are small: one piece of each of ``FAN_IN`` runs takes about half the memory of a run. Each
+merge step takes the keys up to the *bound*, the lowest of the last keys of all current pieces: all
+later keys of any run are at least as large. Sorting is stable and runs are taken in the order in
+which they were written. So a key's values stay in order, and of equal keys the first is kept.
+
+This requires keys that can be compared, and that are equal only if a dict treats them as equal
+(``shuffle/pairs.py``). Other keys are divided into parts (``overflow.py``).
+"""
 
 from __future__ import annotations
 
@@ -10,23 +27,12 @@ from typing import Any
 
 from map_reduce.execution.shuffle.disk_list import StoredValues
 from map_reduce.execution.shuffle.memory import Gauge
-from map_reduce.execution.shuffle.pairs import (
-    NotInOrder,
-    Pairs,
-    are_in_one_order,
-    grouped,
-)
-from map_reduce.execution.shuffle.partitions import (
-    encoded_in_order,
-)
+from map_reduce.execution.shuffle.pairs import NotInOrder, Pairs, are_in_one_order, grouped
+from map_reduce.execution.shuffle.partitions import encoded_in_order
 from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.execution.shuffle.segments import (
-    Segment,
-)
-from map_reduce.execution.shuffle.spill import Runs
+from map_reduce.execution.shuffle.runs import Runs
+from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.value_file import ValueFile
-
-# ----------------------------------------------------------------------
 
 FAN_IN = 64
 """How many runs of a generation are merged at a time."""

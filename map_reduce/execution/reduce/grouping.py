@@ -16,16 +16,11 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.failures import Stopped
-from map_reduce.execution.reduce.batches import (
-    KeyBatch,
-    MergeContext,
-    Segments,
-    SumBatch,
-    drain,
-)
+from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch, drain
 from map_reduce.execution.reduce.external_sort import SortedRuns, whole
 from map_reduce.execution.reduce.overflow import RANGE_LEVELS_MAX, Overflow, readable
-from map_reduce.execution.shuffle.keys import Groups, fault_of
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.key_errors import fault_of
 from map_reduce.execution.shuffle.pairs import (
     KEYS_SHARE_MIN,
     NotInOrder,

@@ -6,7 +6,8 @@ If they do not, equal keys can be in different partitions, and would not be redu
 from __future__ import annotations
 
 from map_reduce.errors import BadKeyError, ConfigError
-from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
 from map_reduce.execution.shuffle.keys import PLAIN, fingerprint_of, is_of_plain_keys
 from map_reduce.execution.shuffle.segments import HASHES, Header, Segment
 

@@ -18,21 +18,11 @@ from __future__ import annotations
 from collections.abc import Generator
 from itertools import chain
 
-from map_reduce.execution.reduce.batches import (
-    KeyBatch,
-    MergeContext,
-    Segments,
-    SumBatch,
-    drain,
-)
+from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch, drain
 from map_reduce.execution.reduce.grouping import NEW_PARTITION, GeneralMerger, PartOfPartition
+from map_reduce.execution.reduce.totals import Totals
 from map_reduce.execution.shuffle.segments import Segment
-from map_reduce.execution.shuffle.tables import (
-    KEYS_AT_A_TIME,
-    VALUES_AT_A_TIME,
-    PackedPairs,
-    Totals,
-)
+from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME, PackedPairs
 from map_reduce.util.native import compiled
 
 UNWRITTEN_VALUES_MAX = 1 << 17

@@ -1,4 +1,15 @@
-"""Writes the results of a reduce task."""
+"""Writes the results of a reduce task.
+
+Results are written in parts of limited size::
+
+    ┌ part ─────────────────────┐┌ part ─────────────────────┐┌ …
+    │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
+    └───────────────────────────┘└───────────────────────────┘└ …
+
+A pickle marks its own end, so the parts simply follow one another, and a reader
+(``client/results/``) holds one at a time. Few results form one part, which is sent in the
+outcome itself. More go to a file as they are made.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +18,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.errors import (
-    MapReduceError,
-    ReduceError,
-)
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.functions import Form, Formatted, Packing
+from map_reduce.errors import MapReduceError, ReduceError
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.reduce.formatting import Form, Formatted, Packing
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
     at_a_time,
@@ -26,18 +35,6 @@ from map_reduce.messages.work import BlockRef, OutputPart
 from map_reduce.util.native import compiled
 from map_reduce.writers.text import line_of, packer
 from map_reduce.writers.values import encoded as bytes_of_lines
-
-# ----------------------------------------------------------------------
-# Writes the results of a reduce task, in parts of limited size.
-#
-#     ┌ part ─────────────────────┐┌ part ─────────────────────┐┌ …
-#     │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
-#     └───────────────────────────┘└───────────────────────────┘└ …
-#
-# A pickle marks its own end, so the parts simply follow one another, and a reader
-# (``client/handle.py``) holds one at a time. Few results form one part, which is sent in the
-# outcome itself. More go to a file as they are made.
-
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -221,10 +218,7 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises Stopped if the results have no common columns."""
-        from map_reduce.writers.arrow import (
-            table_of,  # late, as above
-            write_parquet,  # late, as above
-        )
+        from map_reduce.writers.arrow import table_of, write_parquet  # late: few jobs need it
 
         made = super().finish()
 
@@ -262,16 +256,12 @@ def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter
     return ResultWriter(path, digests=digests)
 
 
-# ----------------------------------------------------------------------
-# Results as lines, written by compiled code.
-#
-# The format "lines" is for many results, so there are few steps for each key: reduce is called, and
-# compiled code checks its lines and adds them to the text. ``writers/text.py`` does the same for one key
-# and explains errors. Tests compare both.
-
-
 def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:
     """Write the results of these keys in the format "lines". Needs the compiled part.
+
+    This format is for many results, so there are few steps for each key: compiled code checks its
+    lines and adds them to the text. ``writers/text.py`` does the same for one key, and explains
+    errors. Tests compare both.
 
     Returns:
         The number of results.

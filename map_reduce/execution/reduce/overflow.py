@@ -1,4 +1,26 @@
-"""Moves the groups of a partition to disk if they do not fit in memory."""
+"""Moves the groups of a partition to disk if they do not fit in memory.
+
+Grouping starts in memory. If memory runs short, there are two ways, which both keep each key's
+values in order:
+
+- **Keys with a large share of all values** get a file for their values (``shuffle/disk_list.py``), present
+  and future, from which reduce reads them. This happens only the first time, while all values so
+  far are in memory.
+- **All other keys** go to disk as a run, divided into ``PARTS`` parts by another hash, and
+  grouping continues with the next values. When everything is read, each part is grouped in the
+  same way, and can overflow again. When no more hashes are left to divide keys by, each key's
+  values go to the file.
+
+    partition ──▶ groups ──┬─ fit ──────────────────────────────────────────▶ reduce
+                           ├─ few keys, many values ──▶ values on disk ─────▶ reduce
+                           └─ many keys ──▶ 32 parts on disk ──▶ each again ─┘
+
+In a job that sorts, runs are sorted by key and merged (``external_sort.py``), in one pass for any order of
+keys. That requires keys whose order agrees with their equality. Otherwise the parts are ranges of
+keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values are in
+the file are reduced with the part in whose range they are. If keys come in order, nearly all are
+in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
+"""
 
 from __future__ import annotations
 
@@ -10,44 +32,14 @@ from typing import Any
 
 from map_reduce.execution.reduce.external_sort import SortedRuns, chunks_of
 from map_reduce.execution.shuffle.disk_list import StoredValues
-from map_reduce.execution.shuffle.keys import PRIMES, Groups
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import PRIMES
 from map_reduce.execution.shuffle.memory import Gauge
-from map_reduce.execution.shuffle.pairs import (
-    Pairs,
-    are_in_one_order,
-)
-from map_reduce.execution.shuffle.partitions import (
-    written,
-    written_in_order,
-)
+from map_reduce.execution.shuffle.pairs import Pairs, are_in_one_order
+from map_reduce.execution.shuffle.partitions import written, written_in_order
 from map_reduce.execution.shuffle.ranges import RangePartitioner, sorted_keys
-from map_reduce.execution.shuffle.spill import Runs
+from map_reduce.execution.shuffle.runs import Runs
 from map_reduce.execution.shuffle.value_file import ValueFile
-
-# ----------------------------------------------------------------------
-# Writing parts of a partition to disk while it is grouped.
-#
-# Grouping starts in memory. If memory runs short, there are two ways, which both keep each key's
-# values in order:
-#
-# - **Keys with a large share of all values** get a file for their values (``execution/shuffle/disk_list.py``), present
-#   and future, from which reduce reads them. This happens only the first time, while all values so
-#   far are in memory.
-# - **All other keys** go to disk as a run, divided into ``PARTS`` parts by another hash, and
-#   grouping continues with the next values. When everything is read, each part is grouped in the
-#   same way, and can overflow again. When no more hashes are left to divide keys by, each key's
-#   values go to the file.
-#
-#     partition ──▶ groups ──┬─ fit ──────────────────────────────────────────▶ reduce
-#                            ├─ few keys, many values ──▶ values on disk ─────▶ reduce
-#                            └─ many keys ──▶ 32 parts on disk ──▶ each again ─┘
-#
-# In a job that sorts, runs are sorted by key and merged (see above), in one pass for any order of
-# keys. That requires keys whose order agrees with their equality. Otherwise the parts are ranges of
-# keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values are in
-# the file are reduced with the part in whose range they are. If keys come in order, nearly all are
-# in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
-
 
 PARTS = 32
 """The number of parts into which a partition is divided if it does not fit."""

@@ -17,19 +17,17 @@ from typing import Any
 
 from map_reduce.errors import ReduceError
 from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.functions import (
-    LoadedFunctions,
-    begun,
-    format_of,
-    reduces_by_adding,
-    unformatted,
-)
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
+from map_reduce.execution.lifecycle import begun
 from map_reduce.execution.progress import Stretch, TakeNote, Tracker, nowhere
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch
+from map_reduce.execution.reduce.formatting import format_of, unformatted
 from map_reduce.execution.reduce.hash_check import check_hashes
 from map_reduce.execution.reduce.mergers import merge
 from map_reduce.execution.reduce.output import ResultWriter, TextWriter, write_lines
+from map_reduce.execution.reduce.totals import Totals
 from map_reduce.execution.reduce.wrappers import (
     SKIPPED,
     SkippingReduce,
@@ -40,7 +38,6 @@ from map_reduce.execution.shuffle.memory import Gauge, Pace
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Header, Segment
 from map_reduce.execution.shuffle.serialization import read_iterator
-from map_reduce.execution.shuffle.tables import Totals
 from map_reduce.pickling.objects import is_read
 from map_reduce.util.native import compiled
 

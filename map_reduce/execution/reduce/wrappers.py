@@ -12,7 +12,8 @@ from typing import Any
 
 from map_reduce.errors import ReduceError
 from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.failures import Spot, Stopped, sendable, shown
+from map_reduce.execution.error_text import sendable, shown
+from map_reduce.execution.failures import Spot, Stopped
 from map_reduce.execution.progress import TakeNote, Tracker
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hashes_of
 from map_reduce.execution.shuffle.serialization import SCALARS, pickles, read_iterator
@@ -65,7 +66,7 @@ class SkippingReduce:
             if guard.pickling and type(result) not in SCALARS and (reason := pickles(result)):
                 headline = f"the result, a {type(result).__name__}, cannot be pickled: {reason}"
                 raise reduce_failure(key, None, headline)
-        except BaseException as error:  # noqa: BLE001  the guard raises it or notes it
+        except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
             guard.uncount(counters)
             failure = (
                 error if isinstance(error, Stopped) else reduce_failure(key, values, "", error)

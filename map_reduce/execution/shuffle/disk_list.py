@@ -35,7 +35,7 @@ from opcode import opname
 from types import FrameType
 from typing import Any, NoReturn, SupportsIndex
 
-from map_reduce.execution.failures import shown
+from map_reduce.execution.error_text import shown
 from map_reduce.execution.shuffle.serialization import at_a_time
 from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, Version
 
@@ -176,7 +176,7 @@ class _Stretch:
         return values
 
     def grows_in(self, file: ValueFile) -> bool:
-        """Whether values that are added to the pieces, in this file, follow this stretch."""
+        """Whether values that are added to the pieces, in this file, follow this range."""
         is_last = self.range.step == 1 and self.range.stop == len(self.pieces)
         return is_last and self.pieces.file is file
 
@@ -207,15 +207,13 @@ class Values:
         self._changed()
 
     def _changed(self) -> None:
-        """Take the values that they have read ahead away from the iterators."""
+        """Discard the values that iterators have read ahead, since the list has changed."""
         for values, iterator in list(self._readers.values()):
             del values[len(values) - operator.length_hint(iterator) :]
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         return list
-
-    # ------------------------------------------------------------------ reading
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
@@ -358,8 +356,6 @@ class Values:
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         return list, (), None, iter(self)  # other processes get a plain list
 
-    # ------------------------------------------------------------------ creating new lists
-
     def copy(self) -> list[Any]:
         return self[:]  # type: ignore[no-any-return]
 
@@ -384,8 +380,6 @@ class Values:
         return self._joined(*[self] * operator.index(times))
 
     __rmul__ = __mul__
-
-    # ------------------------------------------------------------------ changing the list
 
     def _put(self, start: int, stop: int, values: list[Any]) -> None:
         """``self[start:stop] = values``"""
@@ -502,8 +496,6 @@ class Values:
     def __imul__(self, times: SupportsIndex) -> Any:
         self._set((self * times)._runs)
         return self
-
-    # ------------------------------------------------------------------ sorting
 
     def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
         in_order = partial(sorted, key=key, reverse=reverse)

@@ -15,7 +15,7 @@ which is enough for str, bytes and everything built from them. These problems re
     type with object's own __hash__   equal copies hash differently    BadKeyError, unless pickle
                                                                        gives back the same object
     other class, e.g. __hash__ by     cannot be seen from outside      the sums of hashes differ
-    hash((self.name, None))                                            (``execution/map/mapper.py``)
+    hash((self.name, None))                                            (``reduce/hash_check.py``)
 
 :func:`form_of` does this: it returns the key itself, or a *stand-in*, an object that replaces it.
 Two keys are the same exactly if their forms are equal, and a form's hash is the same in every
@@ -30,22 +30,20 @@ which matter for floats. Both steps run as C code over whole lists: ``map(hash, 
 
 from __future__ import annotations
 
-import functools
 import pickle
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal
 from functools import lru_cache
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from numbers import Real
 from operator import is_
-from typing import Any, NamedTuple
+from typing import Any
 
-from map_reduce.errors import BadKeyError, MapReduceError
-from map_reduce.execution.failures import Stopped, frames_of, shown
+from map_reduce.errors import BadKeyError
 from map_reduce.pickling.markers import token_of
 from map_reduce.pickling.objects import is_own
-from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.native import kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool))
 """Exact types whose values are their own form."""
@@ -65,10 +63,11 @@ one chooses partitions. Each later one divides keys that the earlier ones put in
 
 _INTS = frozenset((int, bool))
 _PROBE_OF_INTS = hash(1 << 80)
+
 _PROBE = hash(("map-reduce", "a", b"map-reduce", 1 << 80))
 """Differs in processes with another hash seed, and in builds of Python with other hashes."""
-_PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_OF_INTS))
 
+_PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_OF_INTS))
 _Rule = Callable[[Any], Any]
 
 
@@ -265,130 +264,3 @@ def _dataclass_rule(kind: type) -> _Rule:
         return key if forms is values else StandIn((kind, forms), hash(forms))
 
     return form_of_dataclass
-
-
-# ----------------------------------------------------------------------
-# Grouping: the dict from keys to values that map and reduce fill pair by pair.
-
-
-class Groups(dict[Any, list[Any]]):
-    """Keys with their values, both in the order in which they came.
-
-    Filled by ``groups[key].append(value)``, which is as fast as with a defaultdict: only a new key
-    passes through :meth:`__missing__`, which checks it. Of equal keys, the first is kept.
-    """
-
-    __slots__ = ("irregular",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.irregular: dict[Any, list[Any]] = {}
-        """The values by form, for keys that are not their own form. The dict itself has the same
-        lists under the first such key. Through this, another NaN finds the first one's values."""
-
-    def __missing__(self, key: Any) -> list[Any]:
-        kind = type(key)
-        if kind not in PLAIN and not (kind is tuple and PLAIN.issuperset(map(type, key))):
-            form = form_of(key)
-            if form is not key:
-                if form not in self.irregular:
-                    self.irregular[form] = self[key] = []
-                return self.irregular[form]
-        values = self[key] = []
-        return values
-
-    def clear(self) -> None:
-        super().clear()
-        self.irregular.clear()
-
-    def take(self, keys: list[Any], counts: list[int] | None, values: list[Any]) -> None:
-        """Add the groups of another dict: for each key ``counts`` values, or one if that is None,
-        which follow one another in ``values``."""
-        if compiled is not None:
-            done = compiled.extend_lists(self, keys, counts, values)
-            if done is None:
-                return
-            values = values[done if counts is None else sum(counts[:done]) :]
-            keys, counts = keys[done:], counts and counts[done:]
-        if are_plain(keys) and self.keys().isdisjoint(keys):
-            taken = dict(zip(keys, _each(counts, values), strict=True))
-            if len(taken) == len(keys):  # no key occurs twice, so no look-up is needed
-                self.update(taken)
-                return
-        if counts is None:
-            for key, value in zip(keys, values, strict=True):
-                self[key].append(value)
-            return
-        for key, some in zip(keys, _each(counts, values), strict=True):
-            self[key].extend(some)
-
-
-def _each(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
-    """A new list of values for each key."""
-    if counts is None:
-        return [[value] for value in values]
-    return [values[first:last] for first, last in pairwise(chain((0,), accumulate(counts)))]
-
-
-# ----------------------------------------------------------------------
-# Keys whose own methods raise, during grouping, partitioning or sorting.
-#
-# This library compares and hashes keys far from the record that gave them. So an exception from a
-# key's ``__eq__``, ``__hash__`` or ``<`` can appear anywhere. It is recognised by its traceback:
-# the first function outside this library is one of these methods. Then the user's code is at fault.
-# If bad records can be left out, the record that gave the key is searched for (``execution/attempt.py``).
-
-
-_METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__"))
-
-
-class KeyMethod(NamedTuple):
-    """The method that raised, and the one or two keys of the call."""
-
-    name: str
-    keys: tuple[Any, ...]
-
-    def __str__(self) -> str:
-        kind = type(self.keys[0]).__qualname__
-        told = " and ".join(map(shown, self.keys))
-        return f"in {kind}.{self.name}, of keys of type {kind}: {told}"
-
-
-class KeyFault(Stopped):
-    """A key's own method raised, and the record that gave the key is unknown here."""
-
-    is_about_the_job = False
-
-    def __init__(
-        self, kind: type[MapReduceError], error: BaseException, method: KeyMethod, whence: str = ""
-    ) -> None:
-        self._given = kind, error, method
-        where = f"{method}{'; ' if whence else ''}{whence}"
-        super().__init__(kind, where, original=error)
-
-    @property
-    def keys(self) -> tuple[Any, ...]:
-        return self._given[2].keys
-
-    def told_from(self, whence: str) -> KeyFault:
-        """The same error, with the origin of the keys."""
-        return KeyFault(*self._given, whence)
-
-
-def method_of(error: BaseException) -> KeyMethod | None:
-    """The key's method that raised ``error``, or None."""
-    for frame, _ in frames_of(error.__traceback__):
-        code = frame.f_code
-        if code.co_filename == functools.__file__:  # of functools.total_ordering
-            continue
-        if code.co_name not in _METHODS or not code.co_argcount:
-            return None
-        given = (frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount])
-        return KeyMethod(code.co_name, tuple(given))
-    return None
-
-
-def fault_of(error: BaseException, kind: type[MapReduceError]) -> KeyFault | None:
-    """Turn the error into a KeyFault. Returns None if no method of a key raised it."""
-    method = method_of(error)
-    return None if method is None else KeyFault(kind, error, method)

@@ -1,4 +1,4 @@
-"""Measures the memory of worker processes, keeps it within limits, and protects the node from them.
+"""Decides when a task spills to disk, by the memory of its process.
 
 Measuring Python objects one by one would be too slow: a list of a million numbers can be 8 MB or
 40. But the kernel knows the memory of the whole process (``/proc/self/statm``), and reading that is
@@ -13,41 +13,6 @@ the limit is at least one step (``STEP_SHARE``) above the memory in use then.
 The limit is a share of the machine, but other programs can need more than their share: several
 nodes, a browser. So if little memory is left on the machine, a process that has grown by a step
 writes to disk too.
-
-**A limit that a job sets** is for memory in use. But Linux can only limit the memory that a process
-*reserves* (RLIMIT_DATA), and that can be much more: each thread reserves 8 MiB for its stack and
-mostly uses a few kB. So the kernel's limit is adjusted several times a second::
-
-    reserved and not used │ in use │ left of the limit │ the same again, for large reservations │
-                                                                                    kernel's limit
-
-If more memory is in use than allowed, nothing more can be reserved. Python then raises a
-MemoryError at that place. There is no such limit on other systems than Linux.
-
-**A worker ends before the memory of its container runs out** (:class:`Warden`). When a control
-group reaches its memory limit, the kernel ends one of its processes. In Kubernetes it ends all of
-them, and so the node too (``memory.oom.group``). The kernel gives no warning in time, so the
-template, which runs no user code and has no other threads, watches how much memory is left. (For
-workers with interpreters of their own, a thread of the node does.)
-
-On a busy machine a look can come so late that the memory is used up before it. So while memory is
-short, all workers run on one processor, and that is the warden's own: as long as the warden has to
-wait for it, no worker has it either, and while the warden looks, nobody fills memory. How much is
-short depends on how late the last looks were::
-
-    left                                          the warden
-    ────────────────────────────────────────────  ──────────────────────────────────────────────────
-    enough for several late looks                 only looks: the less is left, the sooner again
-    less (short)                                  shares its processor with all workers
-    hardly any, or not enough for the next look   ends the one that uses most; the others wait until
-                                                  its memory is free, and go on one by one
-
-Processes that have no work at present end sooner, while a quarter of the memory is still left; the
-node starts them again when it needs them (``workers/pool/spawner.py``).
-
-A limit of the kernel (RLIMIT_DATA) would not do. If other workers have taken the memory, a function
-would get a MemoryError for no fault of its own. Many functions catch all exceptions of a record,
-and the job's result would be wrong.
 """
 
 from __future__ import annotations
@@ -58,12 +23,7 @@ import sys
 from collections.abc import Callable
 from typing import Protocol
 
-from map_reduce.util.machine import (
-    STATM,
-    machine_is_short,
-    memory_bytes,
-    pages_of,
-)
+from map_reduce.util.machine import STATM, machine_is_short, memory_bytes, pages_of
 from map_reduce.util.native import bytes_of_tables
 
 STEP_SHARE = 8
@@ -82,13 +42,14 @@ GROWTH_IN_MEMORY = 32
 """Small keys and values need this many times more room in memory than pickled."""
 
 LOOKS_PER_LOOK_AT_MACHINE = 16
+"""After this many checks of the process, the free memory of the machine is checked too."""
 
 BYTES_PER_OBJECT = 96
 """A guess at the size of an object, if the process cannot be measured."""
 
 
 class Gauge(Protocol):
-    """Tells when data in memory must be written to disk."""
+    """Decides when data in memory must be written to disk."""
 
     bound_bytes: int
     """How much memory the process can use before it spills."""
@@ -97,7 +58,7 @@ class Gauge(Protocol):
         """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
 
     def is_filled(self, pickled_bytes: int) -> bool:
-        """The same after ``pickled_bytes`` more were stored. Measures only if that matters."""
+        """Like :meth:`is_over`, after ``pickled_bytes`` more were stored. Measures only if needed."""
 
     def is_eased(self) -> bool:
         """Whether there is room again after some data was freed."""
@@ -191,10 +152,10 @@ class Unbounded:
 
 
 class Pace:
-    """Chooses how much to do between two looks at memory: more if it hardly grows.
+    """Chooses how much to do between two checks of memory: more if it hardly grows.
 
     Args:
-        first, most: how much to do until the first look, and at most between two looks.
+        first, most: how much to do until the first check, and at most between two checks.
     """
 
     def __init__(self, gauge: Gauge, first: int, most: int) -> None:

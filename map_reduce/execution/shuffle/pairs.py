@@ -1,4 +1,23 @@
-"""Holds pairs in two lists, and sorts them without grouping them first."""
+"""Holds pairs in two lists, and sorts them without grouping them first.
+
+A job that sorts has mostly different keys. Grouping them first, with a list and a dict entry for
+each, would be most of the work. Sorting alone is enough, because equal keys become neighbours::
+
+    keys     "b"  "a"  "c"  "a"            "a"  "a"  "b"  "c"
+    values    1    2    3    4     sort     2    4    1    3
+                                            └── one ──┘
+
+This requires that the order treats exactly those keys as equal that a dict treats as equal. So it
+is done only for keys of a few types (:func:`are_in_one_order`): keys that are their own form, have the
+same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The sort is
+stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
+``True``, ``1.0``) the first is kept, as in ``keys.py``. Tests compare both ways.
+
+The positions are sorted by the keys, and then keys and values are picked in this order. That is
+faster than sorting pairs, and creates no objects for the garbage collector. But positions need 52
+bytes a pair, and the pairs themselves 24. So if there are many pairs, keys and values are sorted
+separately, both by the keys.
+"""
 
 from __future__ import annotations
 
@@ -10,32 +29,7 @@ from typing import Any
 from map_reduce.execution.shuffle.ranges import Indexed
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.util.native import compiled, kinds_of
-from map_reduce.util.ordering import (
-    PLAIN,
-    ranks_of,
-)
-
-# ----------------------------------------------------------------------
-# Sorting pairs by their keys, without a dict.
-#
-# A job that sorts has mostly different keys. Grouping them first, with a list and a dict entry for
-# each, would be most of the work. Sorting alone is enough, because equal keys become neighbours::
-#
-#     keys     "b"  "a"  "c"  "a"            "a"  "a"  "b"  "c"
-#     values    1    2    3    4     sort     2    4    1    3
-#                                             └── one ──┘
-#
-# This requires that the order treats exactly those keys as equal that a dict treats as equal. So it
-# is done only for keys of a few types (:func:`are_in_one_order`): keys that need no care, have the
-# same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The sort is
-# stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
-# ``True``, ``1.0``) the first is kept, as in ``keys.py``. Tests compare both ways.
-#
-# The positions are sorted by the keys, and then keys and values are picked in this order. That is
-# faster than sorting pairs, and creates no objects for the garbage collector. But positions need 52
-# bytes a pair, and the pairs themselves 24. So if there are many pairs, keys and values are sorted
-# separately, both by the keys.
-
+from map_reduce.util.ordering import PLAIN, ranks_of
 
 _KINDS = frozenset((str, bytes, int, bool, float, tuple))
 
@@ -105,7 +99,7 @@ class Pairs:
 
 
 def are_in_one_order(keys: list[Any]) -> bool:
-    """Whether these keys need no care, and any that are neither smaller nor larger are equal.
+    """Whether these keys are their own form, and any that are neither smaller nor larger are equal.
 
     Keys for which this is True can still fail to compare, which the sort finds out. It can be False
     for keys that would be fine.

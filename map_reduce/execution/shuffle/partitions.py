@@ -1,4 +1,4 @@
-"""Encodes a map task's groups or pairs as segments, by partition; ranges of keys can be partitions.
+"""Divides a task's groups or pairs into partitions, and encodes these as segments.
 
 A partition's groups are one segment, or several if they are many: a reader holds one at a time, so
 a segment has at most ``VALUES_MAX`` values and about ``PIECE_BYTES`` bytes. A key's values can be
@@ -13,20 +13,14 @@ from itertools import accumulate, chain, pairwise
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.failures import Stopped, shown
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
 from map_reduce.execution.shuffle.keys import PRIMES, hashes_of, partitions_of
 from map_reduce.execution.shuffle.pairs import Pairs, grouped
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.segments import encoded
-from map_reduce.execution.shuffle.serialization import (
-    at_a_time,
-    pickles,
-    told_of_unpicklable,
-)
+from map_reduce.execution.shuffle.serialization import at_a_time, pickles, told_of_unpicklable
 from map_reduce.util.native import compiled
-
-# ------------------------------------------------------------------ segments by partition
-
 
 VALUES_MAX = 1 << 16
 """Values in a segment. Small ones need a hundred times as much room in memory as in the file."""
@@ -45,7 +39,7 @@ def written(
 
     Args:
         groups: for each key its list of values, or its only value if not ``listed``.
-        plain: whether no key needs care (see ``keys.py``).
+        plain: whether each key is its own form (see ``keys.py``).
         level: how often the keys were already divided by their hashes.
         ranges: the ranges that decide a key's partition; None: its hash decides.
 
@@ -102,7 +96,7 @@ def _deal_out(
 
 
 def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-    """The same for pairs that are not grouped: a key is in a segment once for each value."""
+    """Like :func:`written`, for ungrouped pairs: a key is in a segment once for each value."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
     _deal_out(pairs.keys, pairs.values, True, 0, keys, values)
@@ -113,7 +107,7 @@ def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, b
 
 
 def written_in_order(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
-    """The same for sorted pairs. They are not grouped either: their reader sorts them again."""
+    """Like :func:`written`, for sorted pairs. They are not grouped: their reader sorts them again."""
     cuts = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(cuts)):
         pieces = _single(pairs.keys[first:last], pairs.values[first:last])

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any, Protocol
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.shuffle.serialization import (
-    load,
-)
-from map_reduce.util.ordering import (
-    IncomparableError,
-    Key,
-    by_rank,
-    in_order,
-)
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.shuffle.serialization import load
+from map_reduce.util.ordering import PLAIN, IncomparableError, Key, by_rank, in_order, less
 
 
 class Indexed(Protocol):
@@ -127,3 +122,11 @@ class Unsortable(Stopped):
     def told_from(self, whence: str) -> Unsortable:
         """The same error, with the origin of the keys."""
         return Unsortable(self.error, whence)
+
+
+def compare(key: Any) -> None:
+    """Raise what the key's own ``<`` raises even for itself. If the key has no order, raise
+    nothing: that is the job's fault, not the record's."""
+    if type(key) not in PLAIN:
+        with suppress(IncomparableError):
+            less(key, key)

@@ -1,4 +1,4 @@
-"""Encodes and reads the files that tasks write: map outputs for reduce tasks, and results.
+"""Defines the segment, the format in which map outputs reach reduce tasks.
 
 A map task's output has its partitions one after another, each as a segment; empty partitions have
 none. A reduce task gets the segments of neighbouring partitions in one piece.
@@ -10,7 +10,7 @@ none. A reduce task gets the segments of neighbouring partitions in one piece.
 ``values`` holds the values of all keys one after another, and ``counts`` the number for each key
 (None: one each, as after a combiner). Two flat lists pickle several times faster than a list for
 each key. A key can occur several times, each time with later values
-(``partitions.written_as_they_came``).
+(``partitions.encode_unsorted_pairs``).
 
 ``hashes`` is the fingerprint (``keys.py``), modulo 2**64, of the keys in the process that wrote
 them. If a reader computes another one, the keys' hashes differ between processes, and equal keys
@@ -25,9 +25,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from map_reduce.errors import (
-    BlockCorruptError,
-)
+from map_reduce.errors import BlockCorruptError
 from map_reduce.execution.shuffle.keys import fingerprint_of
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.util.native import compiled
@@ -44,6 +42,8 @@ LONG_BYTES = 1 << 16
 
 
 class Header(NamedTuple):
+    """The header of a segment. ``added``: whether its ints were added up without a combiner."""
+
     partition: int
     keys: int
     values: int

@@ -1,14 +1,29 @@
-"""Pickles lists of keys and values, with errors that say what to do."""
+"""Pickles lists of keys and values, with errors that say what to do.
+
+Most data of jobs are lists of scalars, and of tuples and lists of scalars. Compiled code
+(``native/pickles.c``) pickles them several times faster, without the memo by which pickle
+recognises objects that it has already written. But if texts repeat, for example if map gives its
+whole line with every word, the memo keeps the output small.
+
+All other data goes through :mod:`map_reduce.pickling`, which includes classes that other
+processes could not import. Plain pickle would write ``__main__.Point``, but every process has
+another ``__main__``.
+
+A generator cannot be pickled, and other iterators are of little use once they are pickled: they
+can be read only once. So the results of reduce, and anything in them or in the values of map, can
+be iterators or views such as ``counts.values()``, and arrive as lists. Endless iterators
+(``itertools.count``) stay as they are.
+
+An iterator can be read only once, so only :func:`dumps` reads it, when it is written.
+:func:`dumps_unread` is for measuring values, or checking whether they pickle.
+"""
 
 from __future__ import annotations
 
 import pickle
 from typing import Any, BinaryIO
 
-from map_reduce.errors import (
-    FunctionError,
-    MapReduceError,
-)
+from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling.objects import is_read
 from map_reduce.util.lazy import Late
 from map_reduce.util.native import compiled, kinds_of
@@ -19,19 +34,6 @@ if TYPE_CHECKING:
     from map_reduce.pickling import pickler
 else:
     pickler = Late("map_reduce.pickling.pickler")
-
-
-# ----------------------------------------------------------------------
-# Pickling user objects, with errors that say what to do.
-#
-# Most data of jobs are lists of scalars, and of tuples and lists of scalars. Compiled code
-# (``native/pickles.c``) pickles them several times faster, without the memo by which pickle
-# recognises objects that it has already written. But if texts repeat, for example if map gives its
-# whole line with every word, the memo keeps the output small.
-#
-# All other data goes through :mod:`map_reduce.pickling`, which includes classes that other
-# processes could not import. Plain pickle would write ``__main__.Point``, but every process has
-# another ``__main__``.
 
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
@@ -106,7 +108,7 @@ def load(
 
 
 def told_of_unpicklable(value: Any, role: str, why: str) -> str:
-    """Say that a key or value from map cannot be sent, and what to return instead."""
+    """Explain that a key or value from map cannot be sent, and what to return instead."""
     return (
         f"a {role} of type {type(value).__name__} cannot be sent to another process ({why}); "
         "return plain data instead, such as text, a number or a tuple"
@@ -144,18 +146,6 @@ def _repeats_texts(values: list[Any]) -> bool:
     looked_at = max(min(len(values), _LOOKED_AT_MIN), len(values) // _LOOKED_AT_SHARE)
     twice = looked_at - len(set(map(id, values[:looked_at])))
     return twice / looked_at > 0.1 * looked_at / len(values)
-
-
-# ----------------------------------------------------------------------
-# Pickling iterators as lists of their items.
-#
-# A generator cannot be pickled, and other iterators are of little use once they are pickled: they
-# can be read only once. So the results of reduce, and anything in them or in the values of map, can
-# be iterators or views such as ``counts.values()``, and arrive as lists. Endless iterators
-# (``itertools.count``) stay as they are.
-#
-# An iterator can be read only once, so only :func:`dumps` reads it, when it is written.
-# :func:`dumps_unread` is for measuring values, or checking whether they pickle.
 
 
 def read_iterator(value: Any) -> Any:

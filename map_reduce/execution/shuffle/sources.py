@@ -1,4 +1,8 @@
-"""Reads the segments of a reduce task's map outputs, by partition."""
+"""Reads the segments of a reduce task's map outputs, by partition.
+
+Only the headers are read in advance. Files are opened, read and closed a segment at a time, so
+neither memory nor open files grow with the number of map tasks.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +20,14 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.shuffle.segments import HEADER, Header, Segment, decoded, header_of
 from map_reduce.messages.local_files import LocalSource
+from map_reduce.messages.work import (
+    ReduceWork,
+)
 
-# ----------------------------------------------------------------------
-# The segments that one reduce task reads, by partition.
-#
-# Only the headers are read in advance. Files are opened, read and closed a segment at a time, so
-# neither memory nor open files grow with the number of map tasks.
+USELESS_NAMED_MAX = 10_000
+"""More sources would not fit in a message. The next attempt finds the others."""
+
+_INTS = frozenset((int, bool))
 
 
 class UselessSources(Exception):
@@ -31,12 +37,6 @@ class UselessSources(Exception):
         super().__init__(numbers, error)
         self.numbers = numbers
         self.error = error
-
-
-USELESS_NAMED_MAX = 10_000
-"""More sources would not fit in a message. The next attempt finds the others."""
-
-_INTS = frozenset((int, bool))
 
 
 class _Place(NamedTuple):
@@ -148,3 +148,8 @@ class _OpenOne:
         if self._path is not None:
             self._path = None
             os.close(self._number)
+
+
+def source_names(work: ReduceWork) -> list[str]:
+    """Names of the work's sources, for messages."""
+    return [f"map output {source.name} of node {source.node}" for source in work.sources]

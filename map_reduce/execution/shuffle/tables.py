@@ -1,4 +1,10 @@
-"""Holds plain pairs in the tables of the compiled part."""
+"""Holds plain pairs in the tables of the compiled part.
+
+A table has the sum or the values of each key, for word counts and indexes. Packed pairs are the
+bytes of their pickles. ``native/table.h`` and ``native/pairs.h`` explain them. They accept only
+plain pairs. At the first other pair, the collector (``map/collectors/``) continues with a dict or
+with lists. They give normal segments and results, in the order in which the keys came.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +13,8 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from typing import Any
 
-from map_reduce.execution.shuffle.keys import PRIMES, are_plain, fingerprint_of
-from map_reduce.execution.shuffle.pairs import (
-    Pairs,
-    are_mostly_different,
-)
+from map_reduce.execution.shuffle.keys import PRIMES, fingerprint_of
+from map_reduce.execution.shuffle.pairs import Pairs, are_mostly_different
 from map_reduce.execution.shuffle.partitions import (
     VALUES_MAX,
     encoded_pieces,
@@ -19,10 +22,7 @@ from map_reduce.execution.shuffle.partitions import (
     written_in_order,
 )
 from map_reduce.execution.shuffle.ranges import RangePartitioner
-from map_reduce.execution.shuffle.segments import (
-    Segment,
-    with_header,
-)
+from map_reduce.execution.shuffle.segments import Segment, with_header
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES
 from map_reduce.util.native import compiled
 
@@ -43,8 +43,6 @@ KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
 GROUP_VALUES_MAX = 1 << 18
 """Keys with more values are reduced in the way that limits their memory."""
 
-_INT = frozenset((int,))
-
 
 class SumTable:
     """The sum of each key's values. Needs the compiled part.
@@ -53,7 +51,7 @@ class SumTable:
         counts: whether each pair counts as 1, whatever its value.
 
     Attributes:
-        add, add_from, merge: see ``kernel.CompiledTable``.
+        add, add_from, merge: see ``util.native.CompiledTable``.
     """
 
     def __init__(self, *, counts: bool = False) -> None:
@@ -69,7 +67,7 @@ class SumTable:
         self.table.clear()
 
     def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as :func:`partitions.written` yields them."""
+        """The segments, as :func:`partitions.encode_groups` yields them."""
         hashes = fingerprint_of(("",))  # as for all text
         for partition, body, count in self._pickled(partitions, counts=True):
             head = partition, count, count, hashes
@@ -81,7 +79,7 @@ class SumTable:
             yield len(body), Segment.packed(body)
 
     def results(self) -> Iterator[tuple[bytes, int]]:
-        """Yield all keys as parts of results (``segments.py``), each with its number of keys."""
+        """Yield all keys as parts of results (``reduce/output.py``), each with its number of keys."""
         for _, body, count in self._pickled(1, counts=False):
             yield body, count
 
@@ -100,7 +98,7 @@ class GroupTable:
     """All values of each key. Needs the compiled part.
 
     Attributes:
-        add: ``group`` of ``kernel.CompiledTable``.
+        add: ``group`` of ``util.native.CompiledTable``.
     """
 
     def __init__(self) -> None:
@@ -116,7 +114,7 @@ class GroupTable:
         self._table.clear()
 
     def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as :func:`partitions.written` yields them. This empties the table."""
+        """The segments, as :func:`partitions.encode_groups` yields them. This empties the table."""
         sizes = self._table.deal(partitions, PRIMES[0])
         keys, counts, values = self._table.listed()
         self.clear()
@@ -151,7 +149,7 @@ class PackedPairs:
     """Pairs whose keys are all str, or all ints, as bytes. Needs the compiled part.
 
     Attributes:
-        add, add_final, is_waiting: see ``kernel.CompiledPairs``.
+        add, add_final, is_waiting: see ``util.native.CompiledPairs``.
     """
 
     def __init__(self) -> None:
@@ -178,7 +176,7 @@ class PackedPairs:
     def written(
         self, partitions: int, ranges: RangePartitioner | None
     ) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as ``partitions.written`` gives them."""
+        """The segments, as ``partitions.encode_groups`` gives them."""
         pairs = self._pairs
         if not pairs:
             return
@@ -257,71 +255,3 @@ def moved(table: SumTable) -> dict[Any, int]:
     for _, segment in table.segments():
         sums.update(zip(segment.keys, segment.values, strict=True))
     return sums
-
-
-class Totals:
-    """Adds up the sums of map tasks for the keys of one partition.
-
-    Args:
-        tabled: whether to use a table, as long as it accepts all keys.
-
-    Attributes:
-        table: the table with all sums, or None if they are in a dict.
-    """
-
-    def __init__(self, *, tabled: bool) -> None:
-        self.table = SumTable() if tabled and compiled is not None else None
-        self._sums: dict[Any, int] = {}
-
-    def __len__(self) -> int:
-        return len(self._sums if self.table is None else self.table)
-
-    def add(self, segment: Segment) -> Segment | None:
-        """Add a segment's values. Returns the rest of the segment if it has values that are not
-        ints, or several for a key, or if the table should not grow further."""
-        if self.table is not None:
-            done = self.table.merge(segment.body)
-            if done is None:
-                return None
-            keys, counts, values = segment.lists
-            if counts is not None:
-                return segment
-            done = done or self.table.add(list(zip(keys, values, strict=True)))
-            if done is None:
-                return None
-            segment = Segment(keys[done:], None, values[done:])
-            if len(self.table) > KEYS_MOVED_MAX:
-                return segment
-            self._sums, self.table = moved(self.table), None
-        return None if _added(self._sums, segment) else segment
-
-    def as_dict(self) -> dict[Any, int]:
-        return self._sums if self.table is None else moved(self.table)
-
-    def segments(self) -> Iterator[tuple[int, Segment]]:
-        """Take the sums out, as segments, each with its length in bytes."""
-        if self.table is not None:
-            left = [*self.table.segments()]
-            self.table.clear()
-            left.reverse()
-            while left:  # and free each
-                yield left.pop()
-        elif self._sums:
-            yield 0, Segment(list(self._sums), None, list(self._sums.values()))
-
-
-def _added(sums: dict[Any, int], segment: Segment) -> bool:
-    """Add a segment's values to the sums. Returns False and changes nothing if they are not ints,
-    or if a key has several."""
-    keys, counts, values = segment.lists
-    if counts is not None or not are_plain(keys) or not _INT.issuperset(map(type, values)):
-        return False
-    if not sums:
-        sums.update(zip(keys, values, strict=True))
-        if len(sums) == len(keys):
-            return True
-        sums.clear()  # some keys occur several times
-    get = sums.get
-    for key, value in zip(keys, values, strict=True):
-        sums[key] = get(key, 0) + value
-    return True

@@ -33,7 +33,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.failures import sendable
+from map_reduce.execution.error_text import sendable
 from map_reduce.execution.functions import LoadedFunctions, load_functions, start_job
 from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Watch
 from map_reduce.execution.progress import Tracker

@@ -17,11 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from map_reduce.execution.functions import LoadedFunctions, Ones, adds_up
+from map_reduce.execution.functions import LoadedFunctions, adds_up
 from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumProbe, new_sum_collector
 from map_reduce.execution.map.collectors.ungrouped import TableCollector
+from map_reduce.execution.map.counting import Ones
 from map_reduce.messages.work import MapWork, WholeWork
 from map_reduce.util.native import compiled
 

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 
 from map_reduce.errors import CombineError
-from map_reduce.execution.failures import Spot, Stopped, shown
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Spot, Stopped
 from map_reduce.execution.map.collectors.contract import (
     AddIterator,
     AddList,
@@ -22,7 +23,7 @@ from map_reduce.execution.map.collectors.contract import (
     refuse_list,
 )
 from map_reduce.execution.map.unfinished import take_from_groups
-from map_reduce.execution.shuffle.keys import Groups
+from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.util.native import compiled
 

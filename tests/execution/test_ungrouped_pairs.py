@@ -21,15 +21,16 @@ from map_reduce.execution.map import mapper
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.task import MapTask
 from map_reduce.execution.reduce import grouping
+from map_reduce.execution.reduce.totals import Totals
 from map_reduce.execution.shuffle import pairs as shuffle_pairs
 from map_reduce.execution.shuffle import partitions as partitioned
-from map_reduce.execution.shuffle.keys import Groups
+from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.memory import Unbounded
 from map_reduce.execution.shuffle.pairs import NotInOrder, Pairs, are_mostly_different, grouped
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs, Totals
+from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
 from map_reduce.messages import Failed, MapWork
 from map_reduce.util.ordering import in_order
 

@@ -20,8 +20,8 @@ from map_reduce.execution.progress import Tracker
 from map_reduce.execution.reduce.output import ResultWriter
 from map_reduce.execution.reduce.reducer import ReduceTask
 from map_reduce.execution.shuffle.memory import Unbounded
+from map_reduce.execution.shuffle.runs import decoded_whole
 from map_reduce.execution.shuffle.segments import as_sums, encoded, header_of
-from map_reduce.execution.shuffle.spill import decoded_whole
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
 from map_reduce.shipping.functions import recognised
 

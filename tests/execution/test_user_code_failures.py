@@ -22,7 +22,7 @@ from execution_runs import (
 from test_execution_read import file_split
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.failures import RECORD_CHARACTERS_MAX, said, shown
+from map_reduce.execution.error_text import RECORD_CHARACTERS_MAX, said, shown
 from map_reduce.execution.functions import LoadedFunctions, load_functions
 from map_reduce.messages import Checked, CheckWork, Failed, MapWork, TextFormat, WholeWork
 from map_reduce.pickling import dumps

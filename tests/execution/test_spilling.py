@@ -22,10 +22,10 @@ from map_reduce.execution.reduce import external_sort
 from map_reduce.execution.reduce.wrappers import position_of
 from map_reduce.execution.shuffle import partitions as partitioned
 from map_reduce.execution.shuffle.disk_list import ListValues
-from map_reduce.execution.shuffle.keys import Groups
+from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.memory import MemoryGauge, Pace, bound_of, memory_of_machine
+from map_reduce.execution.shuffle.runs import Runs
 from map_reduce.execution.shuffle.serialization import dump_lists
-from map_reduce.execution.shuffle.spill import Runs
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
 from map_reduce.util.machine import machine_is_short
 from map_reduce.util.native import bytes_of_tables

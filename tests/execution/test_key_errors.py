@@ -10,7 +10,7 @@ import pytest
 from execution_runs import attempt, items_split, reduce_work, results_of
 
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.shuffle.keys import method_of
+from map_reduce.execution.shuffle.key_errors import method_of
 from map_reduce.messages import (
     Failed,
     MapOutput,

@@ -16,7 +16,8 @@ import pytest
 from execution_runs import attempt_in_child, in_child, items_split, reduce_work, results_of
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.shuffle.keys import PRIMES, Groups, form_of, hashes_of, partitions_of
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import PRIMES, form_of, hashes_of, partitions_of
 from map_reduce.messages import Failed, MapOutput, MapWork
 from map_reduce.pickling import dumps
 

@@ -19,7 +19,7 @@ from execution_runs import folder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.execution.functions import InOrder
+from map_reduce.execution.reduce.secondary_sort import InOrder
 from map_reduce.execution.shuffle import disk_list, value_file
 from map_reduce.execution.shuffle.disk_list import ListValues, StoredValues, Values
 from map_reduce.execution.shuffle.serialization import dumps

@@ -1,0 +1,164 @@
+"""Formats exceptions and user data for error messages.
+
+A user's ``__str__`` or ``__repr__`` can raise anything, and can return a text of any length. The
+functions here work all the same, and limit the length. Tracebacks show only the frames of user code
+and of the libraries that it calls.
+"""
+
+from __future__ import annotations
+
+import linecache
+import os
+import pickle
+import sys
+from collections.abc import Iterator
+from types import FrameType, TracebackType
+from typing import Any
+
+from map_reduce import errors
+from map_reduce.errors import (
+    CombineError,
+    MapError,
+    MapReduceError,
+    ReduceError,
+    shortened,
+)
+from map_reduce.messages.work import AttemptId
+from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.redaction import redact
+
+RECORD_CHARACTERS_MAX = 200
+FRAMES_MAX = 12
+_MESSAGE_CHARACTERS_MAX = 4000
+_CAUSES_MAX = 3
+_GROUP_MEMBERS_MAX = 5
+_EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
+_LIBRARY_PATHS = (
+    PACKAGE_FOLDER,
+    pickle.__file__,
+)
+_SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
+    MapError: "map is called with two arguments, as in def map(number, item). For a list these "
+    "are the index and the item, for a file the line number and the line, for a dict the key and "
+    "the value",
+    ReduceError: "reduce is called with two arguments, a key and the list of its values, as in "
+    "lambda key, values: sum(values)",
+    CombineError: "combine is called with two arguments, a key and a list of values, as in "
+    "lambda key, values: sum(values)",
+}
+
+
+def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]:
+    """Explain how the function is called, if the call itself failed and nothing in the function ran; or
+    if reduce failed on the list of values, as ``a + b`` does."""
+    if type(error).__name__ == "BdbQuit":
+        yield (
+            "  functions run in processes without a terminal: job.replay() calls them in your "
+            "process"
+        )
+    if isinstance(error, TypeError) and kind in _SIGNATURE_HINTS:
+        files = [frame.f_code.co_filename for frame, _ in _walk(error.__traceback__)]
+        own = [file for file in files if not file.startswith(_EXECUTION_FOLDER)]
+        takes_a_value = kind is not MapError and len(own) == 1 and "list" in str(error)
+        if files and (files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value):
+            yield f"  {_SIGNATURE_HINTS[kind]}"
+
+
+def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """The error, its cause or context, and so on."""
+    for _ in range(_CAUSES_MAX + 1):
+        if error is None:
+            return
+        yield error
+        error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+
+
+def memory_advice(memory_mb_max: int) -> str:
+    """Explain what to do if memory has run out."""
+    if memory_mb_max:
+        return (
+            f"the worker process can use {memory_mb_max} MiB; the limit is "
+            "Options(memory_mb_max=…) or the node's MR_WORKER_MEMORY_MB_MAX, whichever is lower"
+        )
+    return "use a machine with more memory, or give its node fewer slots (MR_SLOTS)"
+
+
+def on(node: str, attempt: AttemptId) -> str:
+    return f"on node {node}, {attempt}"
+
+
+def said(error: BaseException | None) -> str:
+    """``ValueError: its text``, as at the end of a traceback, even if its ``__str__`` fails."""
+    kind = type(error)
+    name = kind.__qualname__
+    if kind.__module__ not in ("builtins", "__main__"):
+        name = f"{kind.__module__}.{name}"
+    try:
+        text = str(error)
+    except Exception as broken:  # noqa: BLE001  a user's __str__ can raise anything
+        text = f"(it has no text: __str__ raised {type(broken).__name__})"
+    notes = getattr(error, "__notes__", None)
+    if isinstance(notes, list):
+        text = "\n".join([text, *(note for note in notes if isinstance(note, str))])
+    return shortened(f"{name}: {text}" if text else name, _MESSAGE_CHARACTERS_MAX)
+
+
+def shown(value: Any) -> str:
+    """The shortened repr of a record, key or value, even if its ``__repr__`` fails."""
+    return errors.shown(value, RECORD_CHARACTERS_MAX)
+
+
+def sendable(text: str) -> str:
+    """Remove secrets, and replace lone surrogates, which occur in names that are not UTF-8."""
+    return redact(text).encode("utf-8", "backslashreplace").decode()
+
+
+def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
+    """The frames that are not this library's, outermost first, each with its line."""
+    cloudpickle = getattr(sys.modules.get("cloudpickle.cloudpickle"), "__file__", "")
+    return [
+        (frame, line)
+        for frame, line in _walk(traceback)
+        if not frame.f_code.co_filename.startswith(_LIBRARY_PATHS)
+        and frame.f_code.co_filename != cloudpickle
+    ]
+
+
+def format_frames(traceback: TracebackType | None) -> Iterator[str]:
+    told = frames_of(traceback)
+    for index, (frame, line) in enumerate(told):
+        if FRAMES_MAX // 2 <= index < len(told) - FRAMES_MAX // 2:
+            if index == FRAMES_MAX // 2:
+                yield f"  … {len(told) - FRAMES_MAX} more frames …"
+            continue
+        code = frame.f_code
+        yield f'  File "{code.co_filename}", line {line}, in {code.co_name}'
+        source = linecache.getline(code.co_filename, line, frame.f_globals).strip()
+        if source:
+            yield f"    {shortened(source, RECORD_CHARACTERS_MAX)}"
+
+
+def _walk(traceback: TracebackType | None) -> Iterator[tuple[FrameType, int]]:
+    while traceback is not None:
+        yield traceback.tb_frame, traceback.tb_lineno
+        traceback = traceback.tb_next
+
+
+def format_group_members(error: BaseException) -> Iterator[str]:
+    """Yield the exceptions in an exception group."""
+    parts = getattr(error, "exceptions", ())
+    if isinstance(parts, tuple):
+        for part in parts[:_GROUP_MEMBERS_MAX]:
+            if isinstance(part, BaseException):
+                yield f"  one of them is {said(part)}"
+
+
+def format_causes(error: BaseException) -> Iterator[str]:
+    seen = {id(error)}
+    for _ in range(_CAUSES_MAX):
+        cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+        if cause is None or id(cause) in seen:
+            return
+        seen.add(id(cause))
+        yield f"  {'caused by' if error.__cause__ else 'while handling'} {said(cause)}"
+        error = cause

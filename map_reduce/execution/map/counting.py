@@ -1,0 +1,25 @@
+"""Turns a job that counts its values into one that adds up ones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+
+class Ones:
+    """A map function that replaces all values by 1, so that adding them up counts them."""
+
+    def __init__(self, map: Callable[[Any, Any], Any]) -> None:
+        self.map = map
+
+    def __call__(self, key: Any, value: Any) -> Any:
+        pairs = self.map(key, value)
+        try:
+            return map(_with_one, pairs)
+        except TypeError:
+            return pairs  # not pairs: the caller reports that
+
+
+def _with_one(pair: Any) -> Any:
+    is_pair = isinstance(pair, tuple | list) and len(pair) == 2
+    return (pair[0], 1) if is_pair else pair

@@ -1,0 +1,56 @@
+"""Formats the results of reduce as text, in a job that saves them as files.
+
+In a job with ``save_as``, the text of a key's result replaces the result at once, as if reduce
+had returned it. So if a result does not fit the format, reduce fails at that key, with the usual
+messages, retries and left-out records. The task's output is then the bytes of a file, which no
+process has to unpickle and encode again. It is committed like all results, so there is one file
+for each task, however many attempts it had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.writers.text import line_of, split_format
+
+Form = Literal["jsonl", "text", "csv", "csv-raw", "lines", "parquet"]
+Packing = Literal["", "gz", "zst"]
+
+
+class Formatted:
+    """A reduce function that returns its result as text in this format; for Parquet, the result
+    itself if it fits."""
+
+    def __init__(self, reduce: Callable[[Any, Any], Any], format: str) -> None:
+        self.reduce = reduce
+        self.form: Form
+        self.packing: Packing
+        self.form, self.packing = split_format(format)  # type: ignore[assignment]
+        self._line = _line_of(self.form)
+
+    def __call__(self, key: Any, values: Any) -> Any:
+        return self.text(key, self.reduce(key, values))
+
+    def text(self, key: Any, result: Any) -> Any:
+        """A result as it is written to the file."""
+        return self._line(key, read_iterator(result))
+
+
+def _line_of(form: str) -> Callable[[Any, Any], Any]:
+    if form != "parquet":
+        return line_of(form)
+    from map_reduce.writers.arrow import fitting  # late: few jobs write Parquet
+
+    return fitting
+
+
+def format_of(reduce: Any) -> Form | None:
+    """The text format of a function's results, or None if it has none."""
+    return reduce.form if isinstance(reduce, Formatted) and reduce.form != "parquet" else None
+
+
+def unformatted(function: Any) -> Any:
+    """The user's own reduce function."""
+    return function.reduce if isinstance(function, Formatted) else function

@@ -1,0 +1,51 @@
+"""Sorts the values of each key before reduce gets them, in a job with ``sort_values``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from map_reduce.execution.shuffle.disk_list import Values
+from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
+
+
+class InOrder:
+    """A reduce function that gets each key's values sorted by ``key``, or by themselves if it is
+    None. Equal values stay in the order of the sequential run."""
+
+    def __init__(
+        self, reduce: Callable[[Any, list[Any]], Any], key: Callable[[Any], Any] | None
+    ) -> None:
+        self.reduce = reduce
+        self.key = key
+
+    def __call__(self, key: Any, values: Sequence[Any]) -> Any:
+        if len(values) > 1:
+            try:
+                if isinstance(values, Values):
+                    self._sort_on_disk(values)
+                else:
+                    values = in_order(values, self.key)
+            except IncomparableError as error:
+                raise TypeError(
+                    f"the values cannot be sorted, which sort_values requires: {error}"
+                ) from None
+        return self.reduce(key, values)  # type: ignore[arg-type]
+
+    def _sort_on_disk(self, values: Values) -> None:
+        """Sort values that do not fit in memory: parts are sorted and then merged."""
+        by = self.key
+        ranks: set[Key | None] = set()
+
+        def sort(part: list[Any]) -> list[Any]:
+            ranks.add(ranks_of(part if by is None else [by(value) for value in part]))
+            return in_order(part, by)
+
+        def merged_by() -> Key | None:
+            """The fastest sort key that is right for all parts."""
+            ranked = next((way for way in (Ranked, rank) if way in ranks), None)
+            if by is None or ranked is None:
+                return by or ranked
+            return lambda value: ranked(by(value))
+
+        values.sort_with(sort, merged_by)

@@ -1,0 +1,81 @@
+"""Adds up the partial sums of the map tasks in a reduce task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from map_reduce.execution.shuffle.keys import are_plain
+from map_reduce.execution.shuffle.segments import Segment
+from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, moved
+from map_reduce.util.native import compiled
+
+_INT = frozenset((int,))
+
+
+class Totals:
+    """Adds up the sums of map tasks for the keys of one partition.
+
+    Args:
+        tabled: whether to use a table, as long as it accepts all keys.
+
+    Attributes:
+        table: the table with all sums, or None if they are in a dict.
+    """
+
+    def __init__(self, *, tabled: bool) -> None:
+        self.table = SumTable() if tabled and compiled is not None else None
+        self._sums: dict[Any, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._sums if self.table is None else self.table)
+
+    def add(self, segment: Segment) -> Segment | None:
+        """Add a segment's values. Returns the rest of the segment if it has values that are not
+        ints, or several for a key, or if the table should not grow further."""
+        if self.table is not None:
+            done = self.table.merge(segment.body)
+            if done is None:
+                return None
+            keys, counts, values = segment.lists
+            if counts is not None:
+                return segment
+            done = done or self.table.add(list(zip(keys, values, strict=True)))
+            if done is None:
+                return None
+            segment = Segment(keys[done:], None, values[done:])
+            if len(self.table) > KEYS_MOVED_MAX:
+                return segment
+            self._sums, self.table = moved(self.table), None
+        return None if _added(self._sums, segment) else segment
+
+    def as_dict(self) -> dict[Any, int]:
+        return self._sums if self.table is None else moved(self.table)
+
+    def segments(self) -> Iterator[tuple[int, Segment]]:
+        """Take the sums out, as segments, each with its length in bytes."""
+        if self.table is not None:
+            left = [*self.table.segments()]
+            self.table.clear()
+            left.reverse()
+            while left:  # and free each
+                yield left.pop()
+        elif self._sums:
+            yield 0, Segment(list(self._sums), None, list(self._sums.values()))
+
+
+def _added(sums: dict[Any, int], segment: Segment) -> bool:
+    """Add a segment's values to the sums. Returns False and changes nothing if they are not ints,
+    or if a key has several."""
+    keys, counts, values = segment.lists
+    if counts is not None or not are_plain(keys) or not _INT.issuperset(map(type, values)):
+        return False
+    if not sums:
+        sums.update(zip(keys, values, strict=True))
+        if len(sums) == len(keys):
+            return True
+        sums.clear()  # some keys occur several times
+    get = sums.get
+    for key, value in zip(keys, values, strict=True):
+        sums[key] = get(key, 0) + value
+    return True

@@ -1,0 +1,70 @@
+"""Reports exceptions that the methods of a key raise during grouping, partitioning or sorting.
+
+This library compares and hashes keys far from the record that gave them. So an exception from a
+key's ``__eq__``, ``__hash__`` or ``<`` can appear anywhere. It is recognised by its traceback:
+the first function outside this library is one of these methods. Then the user's code is at fault.
+The record that gave the key is searched for (``execution/key_origins.py``).
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NamedTuple
+
+from map_reduce.errors import MapReduceError
+from map_reduce.execution.error_text import frames_of, shown
+from map_reduce.execution.failures import Stopped
+
+_METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__"))
+
+
+class KeyMethod(NamedTuple):
+    """The method that raised, and the one or two keys of the call."""
+
+    name: str
+    keys: tuple[Any, ...]
+
+    def __str__(self) -> str:
+        kind = type(self.keys[0]).__qualname__
+        told = " and ".join(map(shown, self.keys))
+        return f"in {kind}.{self.name}, of keys of type {kind}: {told}"
+
+
+class KeyFault(Stopped):
+    """A key's own method raised, and the record that gave the key is unknown here."""
+
+    is_about_the_job = False
+
+    def __init__(
+        self, kind: type[MapReduceError], error: BaseException, method: KeyMethod, whence: str = ""
+    ) -> None:
+        self._given = kind, error, method
+        where = f"{method}{'; ' if whence else ''}{whence}"
+        super().__init__(kind, where, original=error)
+
+    @property
+    def keys(self) -> tuple[Any, ...]:
+        return self._given[2].keys
+
+    def told_from(self, whence: str) -> KeyFault:
+        """The same error, with the origin of the keys."""
+        return KeyFault(*self._given, whence)
+
+
+def method_of(error: BaseException) -> KeyMethod | None:
+    """The key's method that raised ``error``, or None."""
+    for frame, _ in frames_of(error.__traceback__):
+        code = frame.f_code
+        if code.co_filename == functools.__file__:  # of functools.total_ordering
+            continue
+        if code.co_name not in _METHODS or not code.co_argcount:
+            return None
+        given = (frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount])
+        return KeyMethod(code.co_name, tuple(given))
+    return None
+
+
+def fault_of(error: BaseException, kind: type[MapReduceError]) -> KeyFault | None:
+    """Turn the error into a KeyFault. Returns None if no method of a key raised it."""
+    method = method_of(error)
+    return None if method is None else KeyFault(kind, error, method)
