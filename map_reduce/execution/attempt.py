@@ -105,33 +105,33 @@ def run_attempt(
     advice = memory_advice(order.memory_mb_max)
     try:
         with (
-            _seldom_collecting(),
-            counting() as counted,
+            _rare_garbage_collection(),
+            counting() as counters,
             telling(lambda: tracker.origin()),
             pausing(tracker.extent.paused),
         ):
             prepare(functions, output.parent)
             gauge = gauge or MemoryGauge(bound_of(order.memory_mb_max, slots=1))
-            return _Attempt(order, local, output, tracker, functions, counted, gauge, small).run()
-    except Stopped as stopped:
-        tight = stopped.is_out_of_memory
-        if tight:
-            let_go(stopped)
-        failed = stopped.failed(attempt, node, advice if tight else "")
+            return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()
+    except Stopped as failure:
+        is_out_of_memory = failure.is_out_of_memory
+        if is_out_of_memory:
+            let_go(failure)
+        failed = failure.failed(attempt, node, advice if is_out_of_memory else "")
     except UnconfirmedRecords as doubts:
         failed = doubts.failed(attempt, node, tracker.extent.rest)
-    except UselessSources as useless:
+    except UselessSources as unusable:
         assert isinstance(order.work, ReduceWork)
         sources = order.work.sources
-        lost = tuple(sources[number] for number in useless.numbers)
-        failed = Failed(failure_of(useless.error, attempt, node), retry=True, lost_sources=lost)
+        lost = tuple(sources[number] for number in unusable.numbers)
+        failed = Failed(failure_of(unusable.error, attempt, node), retry=True, lost_sources=lost)
     except MapReduceError as error:
         failed = failed_with(error, attempt, node)
     except MemoryError as error:
         let_go(error)
         kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
-        what = "MemoryError: the task's data does not fit in memory"
-        failed = Stopped(kind, "", what, error).failed(attempt, node, advice)
+        headline = "MemoryError: the task's data does not fit in memory"
+        failed = Stopped(kind, "", headline, error).failed(attempt, node, advice)
     except OSError as error:
         text = f"cannot read or write a file of the task: {error}\n  {on(node, attempt)}"
         failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
@@ -159,15 +159,15 @@ class _Attempt:
         output: Path,
         tracker: Tracker,
         functions: LoadedFunctions,
-        counted: dict[str, int],
+        counters: dict[str, int],
         gauge: Gauge,
         small: bytearray | None,
     ) -> None:
-        self._small = small
-        self._counted = counted
+        self._buffer = small
+        self._counters = counters
         self._gauge = gauge
         self._skipping = order.skipping
-        self._careful = order.careful
+        self._traces_records = order.careful
         self._guard: Guard | None = None
         self._work = order.work
         self._local = local
@@ -175,48 +175,50 @@ class _Attempt:
         self._tracker = tracker
         self._functions = functions
         self._note = tracker.note if order.careful else None
-        self._began_s = time.process_time()
+        self._start_s = time.process_time()
 
     def run(self) -> tuple[Outcome, Path | None]:
         try:
-            return self._run_as_told()
-        except (Unsortable, KeyFault) as stopped:
-            whence = origins(self._work, self._local, self._functions, stopped.keys)
-            raise stopped.told_from(whence) if whence else stopped from stopped.__cause__
+            return self._run_with_skipping()
+        except (Unsortable, KeyFault) as failure:
+            origins_text = origins(self._work, self._local, self._functions, failure.keys)
+            raise (
+                failure.told_from(origins_text) if origins_text else failure
+            ) from failure.__cause__
 
-    def _run_as_told(self) -> tuple[Outcome, Path | None]:
+    def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work, and start over with a filter if a record fails and may be skipped."""
         skipping = self._skipping
         if skipping is None:
             return self._run()
         pickling = False
-        if not self._careful:
+        if not self._traces_records:
             try:
                 return self._run()
-            except Stopped as stopped:
-                about_the_job = stopped.is_about_the_job and not isinstance(stopped, Unsortable)
-                if stopped.is_out_of_memory or about_the_job:
+            except Stopped as failure:
+                affects_whole_job = failure.is_about_the_job and not isinstance(failure, Unsortable)
+                if failure.is_out_of_memory or affects_whole_job:
                     raise
                 # If two keys have no order, one may be from a bad record.
-                pickling = stopped.unpicklable
+                pickling = failure.unpicklable
             except InputError as error:
                 if classify_own(error) is Fault.NODE:
                     raise  # otherwise everything readable is mapped
         try:
-            return self._run_guarded(Guard(skipping, self._counted, pickling=pickling))
-        except Stopped as stopped:
-            if pickling or not stopped.unpicklable or stopped.is_about_the_job:
+            return self._run_filtered(Guard(skipping, self._counters, pickling=pickling))
+        except Stopped as failure:
+            if pickling or not failure.unpicklable or failure.is_about_the_job:
                 raise
-        return self._run_guarded(Guard(skipping, self._counted, pickling=True))
+        return self._run_filtered(Guard(skipping, self._counters, pickling=True))
 
-    def _run_guarded(self, guard: Guard) -> tuple[Outcome, Path | None]:
+    def _run_filtered(self, guard: Guard) -> tuple[Outcome, Path | None]:
         """Start over, and leave out what cannot be processed."""
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
         self._guard = guard
-        made = self._run()
+        output = self._run()
         guard.doubts.check()
-        return made
+        return output
 
     def _run(self) -> tuple[Outcome, Path | None]:
         try:
@@ -235,26 +237,28 @@ class _Attempt:
         if isinstance(work, ReduceWork):
             return self._reduce(work)
         if isinstance(work, WholeWork):
-            return self._whole(work)
+            return self._map_and_reduce(work)
         if isinstance(work, SampleWork):
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)
             inputs = [*map(batches_of, work.splits, paths)]
-            return sample_bounds(inputs, self._functions, work.ranges, self._begin), None
+            return sample_bounds(
+                inputs, self._functions, work.ranges, self._begin_sampled_record
+            ), None
         assert isinstance(work, CheckWork)
         return Checked(), None
 
-    def _begin(self, number: int, batch: Batch, at: int) -> None:
+    def _begin_sampled_record(self, number: int, batch: Batch, index: int) -> None:
         """Note that a record of the sample is being mapped."""
         assert isinstance(self._work, SampleWork)
         split = self._work.splits[number]
-        self._tracker.origin = lambda: origin_of(split, batch, at)
+        self._tracker.origin = lambda: origin_of(split, batch, index)
 
     def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
         ranges = RangePartitioner.loaded(work.bounds) if self._functions.sorts else None
         with self._spiller(work.partitions, ranges) as spiller:
-            return self._written(self._map_split(work, spiller), spiller, work.partitions)
+            return self._write_map_output(self._map_split(work, spiller), spiller, work.partitions)
 
-    def _written(
+    def _write_map_output(
         self,
         mapped: MappedSplit,
         spiller: Spiller,
@@ -262,7 +266,7 @@ class _Attempt:
     ) -> tuple[MapOutput, Path | None]:
         """Write the output of a map task."""
         sizes = [0] * partitions
-        with closing(MapOutputWriter(self._output, self._small)) as output:
+        with closing(MapOutputWriter(self._output, self._buffer)) as output:
             for partition, data in mapped.segments:
                 output.write(data)
                 sizes[partition] += len(data)
@@ -286,7 +290,7 @@ class _Attempt:
 
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""
-        self._counted.clear()
+        self._counters.clear()
         self._tracker.begins_anew()
 
     def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:
@@ -298,23 +302,23 @@ class _Attempt:
             for partition in partitions:
                 self._tracker.partitions_left -= sources.has(partition)
                 task.add(sources.segments(partition))
-            return self._finished(task, task.values_in, task.bytes_in, 0)
+            return self._finish_reduce(task, task.values_in, task.bytes_in, 0)
 
-    def _whole(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:
+    def _map_and_reduce(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:
         with self._spiller(work.partitions) as spiller:
             mapped = self._map_split(work, spiller)
             segments = mapped.segments
             if self._tracker.extent.rest is not None:  # other attempts have some of the same keys
-                return self._written(mapped, spiller, work.partitions)
+                return self._write_map_output(mapped, spiller, work.partitions)
             if not spiller.runs.runs:  # there are few: make all of them, and then their copies
                 spiller.runs.partitions = 1
-                made = [data for _, data in segments]
-                segments = ((0, data) for data in made)
+                in_memory = [data for _, data in segments]
+                segments = ((0, data) for data in in_memory)
             with self._reduce_task() as task:
-                for _, some in groupby(segments, itemgetter(0)):
-                    task.add(decoded_whole(data) for _, data in some)
+                for _, partition_segments in groupby(segments, itemgetter(0)):
+                    task.add(decoded_whole(data) for _, data in partition_segments)
                 spilled = spiller.runs.bytes
-                return self._finished(task, mapped.records, mapped.bytes_in, spilled)
+                return self._finish_reduce(task, mapped.records, mapped.bytes_in, spilled)
 
     @contextmanager
     def _reduce_task(self) -> Iterator[ReduceTask]:
@@ -325,7 +329,7 @@ class _Attempt:
                 functions, tracker, results, self._gauge, folder, self._note, self._guard
             )
 
-    def _finished(
+    def _finish_reduce(
         self, task: ReduceTask, records_in: int, bytes_in: int, spilled_bytes: int
     ) -> tuple[ReduceOutput, Path | None]:
         task.end()
@@ -336,7 +340,7 @@ class _Attempt:
         return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
 
     def _tally(self) -> Tally:
-        counters = tuple(sorted(self._counted.items()))
+        counters = tuple(sorted(self._counters.items()))
         return Tally(counters) if self._guard is None else self._guard.tally(counters)
 
     def _counts(
@@ -347,13 +351,13 @@ class _Attempt:
             bytes_in,
             records_out,
             bytes_out,
-            user_s=time.process_time() - self._began_s,
+            user_s=time.process_time() - self._start_s,
             spilled_bytes=spilled_bytes,
         )
 
 
 @contextmanager
-def _seldom_collecting() -> Iterator[None]:
+def _rare_garbage_collection() -> Iterator[None]:
     """Collect garbage less often, and only among the attempt's own objects.
 
     It is not switched off, since reference cycles of user code could fill the memory. The setting

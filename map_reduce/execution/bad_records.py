@@ -2,7 +2,7 @@
 
 An attempt starts like any other, so ``on_bad_record`` costs nothing until a record fails. Then the
 attempt starts over with wrappers around the user's functions (``wrappers.py`` in ``map/`` and
-``reduce/``), which report each failure to a :class:`Guard`.
+``reduce/``), which report each failure to a :class:`BadRecordFilter`.
 
 These are left out: a record whose map raises or returns something other than pairs, or whose keys
 are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
@@ -30,18 +30,18 @@ class Guard:
 
     Args:
         skipping: the rules in the attempt's order.
-        counted: the counters of user code.
+        counters: the counters of user code.
         pickling: whether to check that all results of user code pickle.
     """
 
-    def __init__(self, skipping: Skipping, counted: dict[str, int], *, pickling: bool) -> None:
+    def __init__(self, skipping: Skipping, counters: dict[str, int], *, pickling: bool) -> None:
         self.pickling = pickling
         self.doubts = Doubts(skipping)
-        self._left = skipping.left
+        self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
-        self._counted = counted
+        self._counters = counters
         self._skipped = {"map": 0, "reduce": 0}
-        self._kept: list[BadRecord] = []
+        self._reported: list[BadRecord] = []
 
     def known(self, phase: str, position: int) -> Suspect | None:
         """What earlier attempts have shown about this record or key."""
@@ -51,29 +51,29 @@ class Guard:
         """Note that a record ("map") or key ("reduce") is not in the result.
 
         Raises:
-            Stopped: the job does not allow this many.
+            UserCodeFailure: the job does not allow this many.
         """
         self._skipped[phase] += 1
-        if len(self._kept) < BAD_RECORDS_KEPT_MAX:
-            self._kept.append(bad)
-        if 0 <= self._left < sum(self._skipped.values()):
-            named = "".join(
+        if len(self._reported) < BAD_RECORDS_KEPT_MAX:
+            self._reported.append(bad)
+        if 0 <= self._skips_left < sum(self._skipped.values()):
+            listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
-                for bad in self._kept[:NAMED_MAX]
+                for bad in self._reported[:NAMED_MAX]
             )
             raise Stopped(
                 BadRecordsError,
                 "",
                 "too many records and keys failed: there are more than on_bad_record allows. "
-                f"Those of this task:{named}",
+                f"Those of this task:{listing}",
             )
 
-    def failed(self, phase: str, record: int | str, stopped: Stopped) -> None:
+    def failed(self, phase: str, record: int | str, failure: Stopped) -> None:
         """Leave out a record or key that has failed, or raise the error if that would not help."""
-        if stopped.is_out_of_memory or stopped.is_about_the_job:
-            raise stopped
-        if self.doubts.is_bad((phase, record), stopped.fault, stopped):
-            self.leave_out(phase, stopped.bad_record())
+        if failure.is_out_of_memory or failure.is_about_the_job:
+            raise failure
+        if self.doubts.is_bad((phase, record), failure.fault, failure):
+            self.leave_out(phase, failure.bad_record())
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
         """Whether a file that cannot be read here counts as a bad record."""
@@ -83,12 +83,12 @@ class Guard:
 
     def counts(self) -> dict[str, int]:
         """A copy of the counters, for :meth:`uncount`."""
-        return dict(self._counted)
+        return dict(self._counters)
 
     def uncount(self, before: dict[str, int]) -> None:
         """Restore the counters to an earlier copy."""
-        self._counted.clear()
-        self._counted.update(before)
+        self._counters.clear()
+        self._counters.update(before)
 
     def tally(self, counters: tuple[tuple[str, int], ...]) -> Tally:
-        return Tally(counters, self._skipped["map"], self._skipped["reduce"], tuple(self._kept))
+        return Tally(counters, self._skipped["map"], self._skipped["reduce"], tuple(self._reported))

@@ -73,24 +73,26 @@ def batches_of(
     """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
 
     ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
-    as one :class:`Unread`, if ``is_bad`` agrees.
+    as one :class:`UnreadableInput`, if ``is_bad`` agrees.
 
     Raises:
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
             names; each message names the file.
     """
     if isinstance(split, FileTexts):
-        return _of_files(files_of(split), 0, keep_bad, is_bad)
+        return _read_files(files_of(split), 0, keep_bad, is_bad)
     if isinstance(split, FileText):
-        return _of_files((split,), split.first_line, keep_bad, is_bad)
+        return _read_files((split,), split.first_line, keep_bad, is_bad)
     if isinstance(split, BlockText):
-        return _of_block(split, _given(block), keep_bad)
+        return _read_block(split, _require_block(block), keep_bad)
     if isinstance(split, UnreadFiles):
-        return _unread(split, keep_bad)
+        return _report_unread_files(split, keep_bad)
     if isinstance(split, PartItems):
-        return _parts(io.BytesIO(split.inline) if split.ref is None else open(_given(block), "rb"))
-    data = split.data if isinstance(split, InlineItems) else _given(block).read_bytes()
-    return _items(split, data, keep_bad)
+        return _read_result_parts(
+            io.BytesIO(split.inline) if split.ref is None else open(_require_block(block), "rb")
+        )
+    data = split.data if isinstance(split, InlineItems) else _require_block(block).read_bytes()
+    return _read_items(split, data, keep_bad)
 
 
 class Lump(NamedTuple):
@@ -108,15 +110,15 @@ class Lump(NamedTuple):
 
 
 def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
-    """Yield the text of :func:`batches_of` without dividing it into lines. None means that the rest
+    """Yield the text of :func:`read_batches` without dividing it into lines. None means that the rest
     is not plain text.
 
     Raises as that function does, except for bytes that are not UTF-8.
     """
     if isinstance(split, BlockText):
-        with open(_given(block), "rb", buffering=0) as file:
+        with open(_require_block(block), "rb", buffering=0) as file:
             lines = Lines(split.path, split.format, split.start)
-            yield from _lumps(lines, _pieces(file), split.path, split.first_line, 0)
+            yield from _chunk_text(lines, _read_pieces(file), split.path, split.first_line, 0)
         return
     if not isinstance(split, FileText | FileTexts):
         yield None
@@ -124,12 +126,12 @@ def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
     bytes_before = 0
     for part in files_of(split):
         for text in texts_of(part):
-            place = _place(part, text.path)
-            yield from _lumps(text.lines(), text.pieces, place, text.first_line, bytes_before)
+            place = _describe_line_base(part, text.path)
+            yield from _chunk_text(text.lines(), text.pieces, place, text.first_line, bytes_before)
         bytes_before += part.end - part.start
 
 
-def _lumps(
+def _chunk_text(
     lines: Lines, pieces: Iterable[PieceAt], place: str, number: int, bytes_before: int
 ) -> Iterator[Lump | None]:
     if not lines.is_plain or lines.format.rows.kind:
@@ -141,26 +143,26 @@ def _lumps(
         number += count
 
 
-def key_of(split: Split, batch: Batch, at: int) -> Any:
-    """The key of record number ``at`` of a batch of the split.
+def key_of(split: Split, batch: Batch, index: int) -> Any:
+    """The key of record number ``index`` of a batch of the split.
 
     If map does not use it, it may not have got this one (:func:`lines_before`).
     """
-    key, before = batch.keys[at], None if is_numbered(split) else lines_before(split)
+    key, before = batch.keys[index], None if is_numbered(split) else lines_before(split)
     return key if before is None else key + before
 
 
-def name_of(split: Split, batch: Batch, at: int, *, at_once: bool = False) -> str:
-    """Describe record number ``at`` of a batch of the split; ``at_once``: without reading."""
-    key, path = batch.keys[at], batch.path
+def name_of(split: Split, batch: Batch, index: int, *, at_once: bool = False) -> str:
+    """Describe record number ``index`` of a batch of the split; ``at_once``: without reading."""
+    key, path = batch.keys[index], batch.path
     if path:
         if not batch.unit:
             return path
-        if type(batch.values) is list and type(batch.values[at]) is Unread:
+        if type(batch.values) is list and type(batch.values[index]) is Unread:
             return f"{path}, from {batch.unit} {key} on" if key else path
         if at_once or is_numbered(split) or lines_before(split) is None:
-            return f"{batch.unit} {key} of {_place(split, path)}"
-        return f"{batch.unit} {key_of(split, batch, at)} of {path}"
+            return f"{batch.unit} {key} of {_describe_line_base(split, path)}"
+        return f"{batch.unit} {key_of(split, batch, index)} of {path}"
     keyed = isinstance(split, PartItems) or getattr(split, "keyed", False)
     return f"key {shown(key)}" if keyed else f"item {key}"
 
@@ -170,39 +172,39 @@ def is_numbered(split: Split) -> bool:
     return not isinstance(split, FileText) or split.is_numbered
 
 
-def _place(split: Split, path: str) -> str:
+def _describe_line_base(split: Split, path: str) -> str:
     """Where the numbers of lines begin."""
     if isinstance(split, FileText) and not split.is_numbered:
         return f"{path} after byte {split.start:,}"
     return path
 
 
-def origin_of(split: Split, batch: Batch, at: int) -> Origin:
-    """The origin of record number ``at`` of a batch of the split."""
+def origin_of(split: Split, batch: Batch, index: int) -> Origin:
+    """The origin of record number ``index`` of a batch of the split."""
     if batch.number is not None:
         return Origin(batch.path, batch.number)
     if batch.path:
-        return Origin(batch.path, key_of(split, batch, at))
+        return Origin(batch.path, key_of(split, batch, index))
     if isinstance(split, InlineItems | BlockItems):
         first = split.first_index if split.keyed else 0
-        return Origin("", first + batch.positions[at])
+        return Origin("", first + batch.positions[index])
     return Origin("", None)
 
 
-def _given(block: Path | None) -> Path:
+def _require_block(block: Path | None) -> Path:
     if block is None:
         raise ValueError("the split is a block, and no file with its bytes was handed in")
     return block
 
 
-def _items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iterator[Batch]:
+def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iterator[Batch]:
     plain = None if compiled is None else compiled.load_lists(data)
     items = plain or load(data, "the items of the input", InputUnreadableError)
     if type(items) is RowsWithBadRecords and not keep_bad:
         raise items.error()
     if split.picked:
-        for at, (key, value, path, number) in enumerate(items):
-            yield Batch(range(at, at + 1), [key], [value], len(data), path, number)
+        for index, (key, value, path, number) in enumerate(items):
+            yield Batch(range(index, index + 1), [key], [value], len(data), path, number)
     elif split.keyed:
         keys, values = [key for key, _ in items], [value for _, value in items]
         yield Batch(range(len(items)), keys, values, len(data))
@@ -211,7 +213,7 @@ def _items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) -> Iter
         yield Batch(numbers, numbers, items, len(data))
 
 
-def _parts(file: BinaryIO) -> Iterator[Batch]:
+def _read_result_parts(file: BinaryIO) -> Iterator[Batch]:
     """Read pickled ([keys], [values]), one after another (``reduce/output.py``)."""
     with file:
         end = file.seek(0, io.SEEK_END)
@@ -239,17 +241,17 @@ class LinesOnDemand(Sequence[str]):
         self._count = length_hint(self._unused[0])
 
     @cached_property
-    def _listed(self) -> list[str]:
+    def _lines(self) -> list[str]:
         return lines_of(self._data)
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[str]:
-        return self._unused.pop() if self._unused else iter(self._listed)
+        return self._unused.pop() if self._unused else iter(self._lines)
 
-    def __getitem__(self, at: Any) -> Any:
-        return self._listed[at]
+    def __getitem__(self, index: Any) -> Any:
+        return self._lines[index]
 
 
 def _on_demand(data: bytes) -> LinesOnDemand | None:
@@ -259,7 +261,7 @@ def _on_demand(data: bytes) -> LinesOnDemand | None:
         return None
 
 
-def _records(
+def _read_records(
     lines: Lines, pieces: Iterable[PieceAt], number: int
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield batches of records, each with their numbers and the bytes read so far."""
@@ -267,42 +269,44 @@ def _records(
         yield from kind_of(lines.format).read(lines, pieces, number)
         return
     for data, bytes_in in lines.whole(pieces):
-        some: Sequence[Any]
+        records: Sequence[Any]
         if (on_demand := _on_demand(data)) is None:
-            some = lines.decoded(data)
+            records = lines.decoded(data)
         else:
-            some = on_demand
+            records = on_demand
             lines.pass_over(data)
-        yield range(number, number + len(some)), some, bytes_in
-        number += len(some)
+        yield range(number, number + len(records)), records, bytes_in
+        number += len(records)
 
 
-def _of_files(
+def _read_files(
     splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: IsBad
 ) -> Iterator[Batch]:
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
     for split in splits:
         texts = texts_of(split)
-        path, next_line, begun = split.path, split.first_line, False
+        path, next_line, has_started = split.path, split.first_line, False
         while True:
             try:
                 text = next(texts, None)
                 if text is None:
                     break
-                path, next_line, begun = text.path, text.first_line, True
+                path, next_line, has_started = text.path, text.first_line, True
                 lines = text.lines(keep_bad=keep_bad)
-                for numbers, records, bytes_in in _records(lines, text.pieces, text.first_line):
+                for numbers, records, bytes_in in _read_records(
+                    lines, text.pieces, text.first_line
+                ):
                     positions = range(position, position + len(records))
                     read = bytes_before + bytes_in
-                    yield _batch(positions, numbers, records, read, path, split.format)
+                    yield _new_batch(positions, numbers, records, read, path, split.format)
                     next_line, position = numbers[-1] + 1, positions.stop
             except InputError as error:
-                if not keep_bad or _misleads(split):
+                if not keep_bad or _breaks_next_split(split):
                     raise
                 if not is_bad(path, error):
                     break  # the attempt will fail, and another one will try the file
-                if split.text_start and not begun:
+                if split.text_start and not has_started:
                     break  # it is in an earlier part, which reports it
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
                 read = bytes_before + split.end - split.start
@@ -316,7 +320,7 @@ def _of_files(
         bytes_before += split.end - split.start
 
 
-def _batch(
+def _new_batch(
     positions: range,
     numbers: Sequence[int],
     records: Sequence[Any],
@@ -330,27 +334,27 @@ def _batch(
     return Batch(positions, [path], records, bytes_in, path, 0, unit)
 
 
-def _misleads(split: FileText) -> bool:
+def _breaks_next_split(split: FileText) -> bool:
     """Whether the next part's first row cannot be found if this part cannot be read."""
     return split.format.rows.kind == "csv" and split.end < split.file_size
 
 
-def _of_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
+def _read_block(split: BlockText, block: Path, keep_bad: bool) -> Iterator[Batch]:
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0) as file:
-        for numbers, records, bytes_in in _records(lines, _pieces(file), position):
+        for numbers, records, bytes_in in _read_records(lines, _read_pieces(file), position):
             positions = range(position, position + len(records))
-            yield _batch(positions, numbers, records, bytes_in, split.path, split.format)
+            yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
             position = positions.stop
 
 
-def _pieces(file: io.FileIO) -> Iterator[PieceAt]:
+def _read_pieces(file: io.FileIO) -> Iterator[PieceAt]:
     while data := file.read(split_reader.PIECE_BYTES):
         yield data, file.tell()
 
 
-def _unread(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
+def _report_unread_files(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
     for number, file in enumerate(split.files):
         if not keep_bad:
             raise InputUnreadableError(file.error)

@@ -58,7 +58,7 @@ class Doubts:
             record: identifies the record in every attempt, on every node.
 
         Raises:
-            Stopped, MapReduceError: ``error``, if the node is at fault.
+            UserCodeFailure, MapReduceError: ``error``, if the node is at fault.
             UnconfirmedRecords: there are too many doubtful records.
         """
         if fault is Fault.NODE:

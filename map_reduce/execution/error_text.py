@@ -57,9 +57,9 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
             "process"
         )
     if isinstance(error, TypeError) and kind in _SIGNATURE_HINTS:
-        files = [frame.f_code.co_filename for frame, _ in _walk(error.__traceback__)]
-        own = [file for file in files if not file.startswith(_EXECUTION_FOLDER)]
-        takes_a_value = kind is not MapError and len(own) == 1 and "list" in str(error)
+        files = [frame.f_code.co_filename for frame, _ in _walk_traceback(error.__traceback__)]
+        user_files = [file for file in files if not file.startswith(_EXECUTION_FOLDER)]
+        takes_a_value = kind is not MapError and len(user_files) == 1 and "list" in str(error)
         if files and (files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value):
             yield f"  {_SIGNATURE_HINTS[kind]}"
 
@@ -95,8 +95,8 @@ def said(error: BaseException | None) -> str:
         name = f"{kind.__module__}.{name}"
     try:
         text = str(error)
-    except Exception as broken:  # noqa: BLE001  a user's __str__ can raise anything
-        text = f"(it has no text: __str__ raised {type(broken).__name__})"
+    except Exception as str_error:  # noqa: BLE001  a user's __str__ can raise anything
+        text = f"(it has no text: __str__ raised {type(str_error).__name__})"
     notes = getattr(error, "__notes__", None)
     if isinstance(notes, list):
         text = "\n".join([text, *(note for note in notes if isinstance(note, str))])
@@ -118,18 +118,18 @@ def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
     cloudpickle = getattr(sys.modules.get("cloudpickle.cloudpickle"), "__file__", "")
     return [
         (frame, line)
-        for frame, line in _walk(traceback)
+        for frame, line in _walk_traceback(traceback)
         if not frame.f_code.co_filename.startswith(_LIBRARY_PATHS)
         and frame.f_code.co_filename != cloudpickle
     ]
 
 
 def format_frames(traceback: TracebackType | None) -> Iterator[str]:
-    told = frames_of(traceback)
-    for index, (frame, line) in enumerate(told):
-        if FRAMES_MAX // 2 <= index < len(told) - FRAMES_MAX // 2:
+    frames = frames_of(traceback)
+    for index, (frame, line) in enumerate(frames):
+        if FRAMES_MAX // 2 <= index < len(frames) - FRAMES_MAX // 2:
             if index == FRAMES_MAX // 2:
-                yield f"  … {len(told) - FRAMES_MAX} more frames …"
+                yield f"  … {len(frames) - FRAMES_MAX} more frames …"
             continue
         code = frame.f_code
         yield f'  File "{code.co_filename}", line {line}, in {code.co_name}'
@@ -138,7 +138,7 @@ def format_frames(traceback: TracebackType | None) -> Iterator[str]:
             yield f"    {shortened(source, RECORD_CHARACTERS_MAX)}"
 
 
-def _walk(traceback: TracebackType | None) -> Iterator[tuple[FrameType, int]]:
+def _walk_traceback(traceback: TracebackType | None) -> Iterator[tuple[FrameType, int]]:
     while traceback is not None:
         yield traceback.tb_frame, traceback.tb_lineno
         traceback = traceback.tb_next

@@ -1,7 +1,7 @@
 """Turns an error in user code into the failure that the author of the job reads.
 
 User code can raise anything anywhere. So the inner code wraps every such error in one exception,
-:class:`Stopped`, which says whose fault it is and at which record or key. Only
+:class:`UserCodeFailure`, which says whose fault it is and at which record or key. Only
 ``attempt.run_attempt`` turns it into a :class:`~map_reduce.messages.Failure`::
 
     ZeroDivisionError: division by zero
@@ -157,17 +157,17 @@ class Stopped(Exception):
         if self.where:
             lines.append(f"  {self.where}")
         lines.append(f"  {on(node, attempt)}")
-        lines += [f"  {told}" for told in (advice, HERE.explain(error)) if told]
+        lines += [f"  {text}" for text in (advice, HERE.explain(error)) if text]
         if error is not None:
             lines += call_hint(self.kind, error)
             lines += format_frames(error.__traceback__)
             lines += format_group_members(error)
             lines += format_causes(error)
-        shipped = b"" if error is None else _pickle_error(error)
+        pickled_error = b"" if error is None else _pickle_error(error)
         call = b""
         if self.spot is not None:
             call = pickled_call(self.spot.phase, self.spot.call, CALL_BYTES_MAX)
-        return Failure(self.kind.__name__, sendable("\n".join(lines)), shipped, call=call)
+        return Failure(self.kind.__name__, sendable("\n".join(lines)), pickled_error, call=call)
 
 
 def _pickle_error(error: BaseException) -> bytes:

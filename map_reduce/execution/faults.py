@@ -83,11 +83,11 @@ class Fault(IntEnum):
 def classify(error: BaseException | None) -> Fault:
     """Classify an exception together with its causes and the members of its groups."""
     fault = Fault.RECORD
-    for one, is_cause in _related(error):
-        found = _classify_one(one)
-        if found is Fault.NODE and not is_cause:
-            found = Fault.RESOURCE  # a fallback failed, perhaps because of the record
-        fault = max(fault, found)
+    for current, is_cause in _related_errors(error):
+        current_fault = _classify_one(current)
+        if current_fault is Fault.NODE and not is_cause:
+            current_fault = Fault.RESOURCE  # a fallback failed, perhaps because of the record
+        fault = max(fault, current_fault)
     return fault
 
 
@@ -95,12 +95,12 @@ def _classify_one(error: BaseException) -> Fault:
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
     # The messages of these classes often quote the record, which can contain any text.
-    message = "" if isinstance(error, ValueError | KeyError) else _message_of(error)
+    message = "" if isinstance(error, ValueError | KeyError) else _join_text_arguments(error)
     if isinstance(error, OSError) and error.errno is not None:
         message = str(error.strerror)  # without the file's name
         if error.errno in _NODE_ERRNOS:
             return Fault.NODE
-    if _is_of_library(error) and _NODE_MESSAGES.search(message):
+    if _reports_os_errors(error) and _NODE_MESSAGES.search(message):
         return Fault.NODE
     if isinstance(error, _RESOURCE_ERRORS):
         return Fault.RESOURCE
@@ -121,7 +121,7 @@ def _classify_one(error: BaseException) -> Fault:
     return Fault.RESOURCE if is_missing else Fault.RECORD
 
 
-def _is_of_library(error: BaseException) -> bool:
+def _reports_os_errors(error: BaseException) -> bool:
     """Whether libraries use this class to report errors of the operating system."""
     return isinstance(error, OSError | RuntimeError) or type(error).__name__ == "OperationalError"
 
@@ -134,11 +134,11 @@ def _is_incomplete_module(error: BaseException) -> bool:
 def _is_missing_variable(error: BaseException) -> bool:
     """Whether ``os.environ`` raised the error."""
     last = _innermost(error.__traceback__)
-    is_of_os = last is not None and last.tb_frame.f_globals is vars(os)
-    return isinstance(error, KeyError) and is_of_os
+    is_from_os = last is not None and last.tb_frame.f_globals is vars(os)
+    return isinstance(error, KeyError) and is_from_os
 
 
-def _message_of(error: BaseException) -> str:
+def _join_text_arguments(error: BaseException) -> str:
     return " ".join(part for part in error.args if type(part) is str)
 
 
@@ -149,26 +149,26 @@ def _http_status(error: OSError) -> int | None:
     return status if isinstance(status, int) else None
 
 
-def _related(error: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
+def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
     """Yield the error and those that led to it, each with whether it is a cause of the error, and
     not only one that was being handled."""
     pending = [] if error is None else [(error, True)]
     seen: set[int] = set()
     while pending and len(seen) < CHAIN_LENGTH_MAX:
-        one, is_cause = pending.pop()
-        if id(one) in seen:
+        current, is_cause = pending.pop()
+        if id(current) in seen:
             continue
-        seen.add(id(one))
-        yield one, is_cause
-        if one.__cause__ is not None:
-            pending.append((one.__cause__, is_cause))
-        elif (context := one.__context__) is not None:
-            if not one.__suppress_context__:
-                pending.append((context, is_cause and _replaces(one, context)))
+        seen.add(id(current))
+        yield current, is_cause
+        if current.__cause__ is not None:
+            pending.append((current.__cause__, is_cause))
+        elif (context := current.__context__) is not None:
+            if not current.__suppress_context__:
+                pending.append((context, is_cause and _replaces(current, context)))
             elif _classify_one(context) in (Fault.RESOURCE, Fault.NODE):  # raise … from None
                 pending.append((context, is_cause))
-        if any(kind.__name__ == "BaseExceptionGroup" for kind in type(one).__mro__):
-            pending += [(member, is_cause) for member in getattr(one, "exceptions", ())]
+        if any(kind.__name__ == "BaseExceptionGroup" for kind in type(current).__mro__):
+            pending += [(member, is_cause) for member in getattr(current, "exceptions", ())]
 
 
 def _replaces(error: BaseException, handled: BaseException) -> bool:

@@ -99,22 +99,24 @@ def prepared(
 ) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    functions = _combining(map, reduce, combine, sorts, sort_values)
+    functions = _add_combiner(map, reduce, combine, sorts, sort_values)
     if save_as:
         return functions._replace(reduce=Formatted(functions.reduce, save_as))
     return functions
 
 
-def _combining(
+def _add_combiner(
     map: Any, reduce: Any, combine: Any, sorts: bool, sort_values: Any
 ) -> LoadedFunctions:
-    ready = isinstance(reduce, reducers.Reducer) and combine in (None, reduce)
-    if ready and reduce is reducers.count:
+    is_builtin = isinstance(reduce, reducers.Reducer) and combine in (None, reduce)
+    if is_builtin and reduce is reducers.count:
         return LoadedFunctions(Ones(map), reducers.sum, reducers.sum.combine, sorts)
     if sort_values is not False:
-        by = None if sort_values is True else sort_values
-        return LoadedFunctions(map, InOrder(reduce, by), None if ready else combine, sorts)
-    if ready:
+        sort_key = None if sort_values is True else sort_values
+        return LoadedFunctions(
+            map, InOrder(reduce, sort_key), None if is_builtin else combine, sorts
+        )
+    if is_builtin:
         combine = reduce.combine if reduce.combines else None
     return LoadedFunctions(map, reduce, combine, sorts)
 

@@ -28,20 +28,20 @@ def origins(work: Work, local: LocalInput, functions: LoadedFunctions, keys: Seq
 
     This maps the split again, up to these records.
     """
-    found: dict[int, str] = {}
+    descriptions: dict[int, str] = {}
     try:
-        for key, name in _named(work, local, functions):
+        for key, name in _keys_with_origins(work, local, functions):
             for number, wanted in enumerate(keys):
-                if number not in found and _is(key, wanted):
-                    found[number] = f"{shown(wanted)} is from {name}"
-            if len(found) == len(keys):
+                if number not in descriptions and _is_same_key(key, wanted):
+                    descriptions[number] = f"{shown(wanted)} is from {name}"
+            if len(descriptions) == len(keys):
                 break
     except Exception:  # noqa: BLE001  report the original error instead
         return ""
-    return " and ".join(found[number] for number in sorted(found))
+    return " and ".join(descriptions[number] for number in sorted(descriptions))
 
 
-def _is(key: Any, wanted: Any) -> bool:
+def _is_same_key(key: Any, wanted: Any) -> bool:
     """Whether this is the same key, or a copy. Compares the pickled keys if ``==`` raises."""
     if type(key) is not type(wanted):
         return False
@@ -51,12 +51,14 @@ def _is(key: Any, wanted: Any) -> bool:
         return dumps(key) == dumps(wanted)
 
 
-def _named(work: Work, local: LocalInput, functions: LoadedFunctions) -> Iterator[tuple[Any, str]]:
+def _keys_with_origins(
+    work: Work, local: LocalInput, functions: LoadedFunctions
+) -> Iterator[tuple[Any, str]]:
     if isinstance(work, MapWork | WholeWork):
         for batch in batches_of(work.split, local.split):
-            for at, value in enumerate(batch.values):
-                for key, _ in functions.map(batch.keys[at], value):
-                    yield key, f"{name_of(work.split, batch, at)} ({shown(value)})"
+            for index, value in enumerate(batch.values):
+                for key, _ in functions.map(batch.keys[index], value):
+                    yield key, f"{name_of(work.split, batch, index)} ({shown(value)})"
     elif isinstance(work, ReduceWork):
         names = source_names(work)
         partitions = range(work.first_partition, work.last_partition)

@@ -14,9 +14,11 @@ from map_reduce.messages.work import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
 
 LOOK_INTERVAL_S = 0.05
-_MACHINERY = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
-_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
-_INSTALLED = tuple(os.path.join(_LIBRARY, f"{who}-packages", "") for who in ("site", "dist"))
+_WORKER_FOLDERS = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
+_STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
+_SITE_PACKAGES = tuple(
+    os.path.join(_STANDARD_LIBRARY, f"{prefix}-packages", "") for prefix in ("site", "dist")
+)
 
 PROFILE_INTERVAL_S = 0.01
 
@@ -29,13 +31,15 @@ def users_frames(frame: FrameType | None) -> list[FrameType]:
     """The frames from a thread's innermost one to the user's function that this library calls.
     Empty if the thread is not in user code."""
     frames = []
-    while frame is not None and not frame.f_code.co_filename.startswith(_MACHINERY):
+    while frame is not None and not frame.f_code.co_filename.startswith(_WORKER_FOLDERS):
         frames.append(frame)
         frame = frame.f_back
     if not frames or frame is None:
         return []
     path = frames[-1].f_code.co_filename
-    library = path.startswith((_LIBRARY, "<frozen ")) and not path.startswith(_INSTALLED)
+    library = path.startswith((_STANDARD_LIBRARY, "<frozen ")) and not path.startswith(
+        _SITE_PACKAGES
+    )
     return [] if library else frames
 
 
@@ -43,25 +47,25 @@ class Watch:
     """The time in user code of one attempt. One thread samples, and others can read at any time.
 
     Args:
-        began_s: the current time of any clock that never runs backwards.
+        start_s: the current time of any clock that never runs backwards.
         profile: adds up the time of each function, if given.
     """
 
-    def __init__(self, began_s: float, profile: Profile | None = None) -> None:
+    def __init__(self, start_s: float, profile: Profile | None = None) -> None:
         self.profile = profile
         self.watched_s = 0.0
         self.in_user_code_s = 0.0
-        self._looked_s = began_s
+        self._sampled_s = start_s
 
     def look(self, frame: FrameType | None, now_s: float) -> None:
         """Add the time since the last sample. ``frame``: the watched thread's innermost one."""
-        passed_s = now_s - self._looked_s
-        self._looked_s = now_s
-        self.watched_s += passed_s
+        elapsed_s = now_s - self._sampled_s
+        self._sampled_s = now_s
+        self.watched_s += elapsed_s
         if frames := users_frames(frame):
-            self.in_user_code_s += passed_s
+            self.in_user_code_s += elapsed_s
             if self.profile is not None:
-                self.profile.add(frames, passed_s)
+                self.profile.add(frames, elapsed_s)
 
 
 class Profile:
@@ -70,10 +74,10 @@ class Profile:
     def __init__(self) -> None:
         self._seconds: dict[str, float] = {}
 
-    def add(self, frames: list[FrameType], passed_s: float) -> None:
+    def add(self, frames: list[FrameType], elapsed_s: float) -> None:
         """Add time to these frames, the innermost first."""
-        stack = ";".join(_named(frame) for frame in reversed(frames[:DEPTH_MAX]))
-        self._seconds[stack] = self._seconds.get(stack, 0.0) + passed_s
+        stack = ";".join(_describe_frame(frame) for frame in reversed(frames[:DEPTH_MAX]))
+        self._seconds[stack] = self._seconds.get(stack, 0.0) + elapsed_s
 
     def begin(self) -> None:
         """Drop the time so far, in which the functions' modules were imported."""
@@ -85,7 +89,7 @@ class Profile:
         return tuple(stacks[:STACKS_MAX])
 
 
-def _named(frame: FrameType) -> str:
+def _describe_frame(frame: FrameType) -> str:
     code = frame.f_code
     name = f"{code.co_name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
     text = name[:NAME_CHARACTERS_MAX].replace(";", ",")

@@ -51,7 +51,7 @@ class Stretch(NamedTuple):
         return self.length - length_hint(self.rest) - 1
 
 
-_NOTHING = Stretch(0, 0, iter([]), lambda position: "", 0, 0)
+_NO_BATCH = Stretch(0, 0, iter([]), lambda position: "", 0, 0)
 
 TakeNote = Callable[[str, int, str, str], None]
 """``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""
@@ -79,49 +79,49 @@ class Tracker:
         self.origin: Tell = nowhere
         self.begins_anew: Callable[[], None] = nowhere
         self.partitions_left = 0
-        self._stretch = _NOTHING
-        self._began_s = time.monotonic()
-        self._has_shared = False
+        self._batch = _NO_BATCH
+        self._start_s = time.monotonic()
+        self._has_proposed_split = False
 
-    def enter(self, stretch: Stretch) -> None:
+    def enter(self, batch: Stretch) -> None:
         """Start a new batch."""
-        self._stretch = stretch
+        self._batch = batch
 
     def share(self, now_s: float) -> Rest | None:
         """Report once that keys are so slow that the reduce should start over with several tasks.
 
         It must take far longer than the time that this would lose.
         """
-        stretch = self._stretch
-        if stretch.since_s is None or self._has_shared:
+        batch = self._batch
+        if batch.since_s is None or self._has_proposed_split:
             return None
-        begun, spent_s = stretch.position() + 1, now_s - stretch.since_s
-        if not begun or spent_s < LOOK_AFTER_S:
+        started, spent_s = batch.position() + 1, now_s - batch.since_s
+        if not started or spent_s < LOOK_AFTER_S:
             return None
-        left_s = spent_s / begun * (stretch.length - begun + self.partitions_left)
-        if left_s < max(SHARED_S_MIN, LOST_SHARE * (now_s - self._began_s)):
+        left_s = spent_s / started * (batch.length - started + self.partitions_left)
+        if left_s < max(SHARED_S_MIN, LOST_SHARE * (now_s - self._start_s)):
             return None
-        self._has_shared = True
-        return Rest(0, 0, 0, spent_s / begun, 0.0)
+        self._has_proposed_split = True
+        return Rest(0, 0, 0, spent_s / started, 0.0)
 
     @property
     def records(self) -> int:
         """How many records, or keys of a reduce, have been started."""
-        stretch = self._stretch
-        return stretch.before + stretch.position() + 1
+        batch = self._batch
+        return batch.before + batch.position() + 1
 
     @property
     def bytes_in(self) -> int:
         """About how many input bytes were started. Records of a batch count as equally long."""
-        stretch = self._stretch
-        if not stretch.length:
-            return stretch.bytes_in
-        share = (stretch.position() + 1) / stretch.length
-        return stretch.bytes_before + int(share * (stretch.bytes_in - stretch.bytes_before))
+        batch = self._batch
+        if not batch.length:
+            return batch.bytes_in
+        share = (batch.position() + 1) / batch.length
+        return batch.bytes_before + int(share * (batch.bytes_in - batch.bytes_before))
 
     @property
     def current(self) -> str:
         """The current place, for users: "line 17 of /data/a.txt", "item 3", "key 'x'", or ""."""
-        stretch = self._stretch
-        position = stretch.position()
-        return stretch.name(position) if position >= 0 else ""
+        batch = self._batch
+        position = batch.position()
+        return batch.name(position) if position >= 0 else ""

@@ -32,7 +32,7 @@ REST_S_MIN = 0.05
 """Less work than this is not worth giving to another worker."""
 
 
-class _Read(NamedTuple):
+class _BatchPosition(NamedTuple):
     """The position in the split of a batch as it was read."""
 
     number: int  # of its first record
@@ -40,10 +40,10 @@ class _Read(NamedTuple):
     bytes_before: int
     bytes_in: int
 
-    def bytes_at(self, at: int) -> int:
+    def bytes_at(self, index: int) -> int:
         """The bytes of the split before this record. All records count as equally long."""
         size = self.bytes_in - self.bytes_before
-        return self.bytes_before + size * at // max(1, self.records)
+        return self.bytes_before + size * index // max(1, self.records)
 
 
 class RecordRange(NamedTuple):
@@ -53,7 +53,7 @@ class RecordRange(NamedTuple):
     batch: Batch
     start: int
     end: int
-    read: _Read
+    read: _BatchPosition
 
     @property
     def number(self) -> int:
@@ -78,20 +78,20 @@ NOTHING_LEFT = Remainder(iter([]))
 
 
 def is_heavy(
-    spent_s: float, begun: int, left: float, patience_s: float, at_hand_s: float = 0.0
+    spent_s: float, started: int, left: float, patience_s: float, at_hand_s: float = 0.0
 ) -> bool:
     """Whether an attempt should give back the records that it has not begun.
 
     Args:
         spent_s: since it began the first one.
-        begun: records that it has begun.
+        started: records that it has begun.
         left: remaining records, as far as known.
         patience_s: for a record; infinite if the attempt must keep them all.
         at_hand_s: since it began the last one.
     """
-    if not begun or not left or spent_s < LOOK_AFTER_S:
+    if not started or not left or spent_s < LOOK_AFTER_S:
         return False
-    record_s = spent_s / begun
+    record_s = spent_s / started
     if at_hand_s >= STUCK_S:
         record_s = max(record_s, at_hand_s)
     return record_s > patience_s and left * record_s >= REST_S_MIN
@@ -120,14 +120,14 @@ class Extent:
         self._patience_s = patience_s
         self._size_bytes = size_bytes
         self._lock = threading.Lock()
-        self._made_s = time.monotonic()
+        self._created_s = time.monotonic()
         self._first_bytes = 0  # of the split, before the first record
         self._part: RecordRange | None = None  # the part that is being mapped
         self._left = NOTHING_LEFT  # its remaining records
-        self._began_s = 0.0  # when its first record began
+        self._start_s = 0.0  # when its first record began
         self._since_s: float | None = None  # since when it is mapped; None while more is read
         self._spent_s = 0.0  # time spent on mapping before that
-        self._seen = 0, 0.0  # records begun at the last check, and since when
+        self._last_check = 0, 0.0  # records begun at the last check, and since when
 
     def parts(self, batches: Iterator[Batch], pace: Pace | None = None) -> Iterator[RecordRange]:
         """Yield the extent's records, for a first or later pass over the split.
@@ -140,7 +140,7 @@ class Extent:
         for batch in batches:
             if self._last is not None and number >= self._last:
                 return  # one batch late, so that the reader of the batches also sees their end
-            read = _Read(number, len(batch.values), bytes_in, batch.bytes_in)
+            read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in)
             number, bytes_in = number + read.records, batch.bytes_in
             start = max(0, self._first - read.number)
             end = (
@@ -153,14 +153,14 @@ class Extent:
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
                 start = cut
 
-    def _cut(self, batch: Batch, read: _Read, start: int, end: int) -> Batch:
+    def _cut(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
         if (start, end) == (0, read.records) and not self._first_bytes:
             return batch
-        some = slice(start, end)
-        positions, keys, values = batch.positions[some], batch.keys[some], batch.values[some]
+        wanted = slice(start, end)
+        positions, keys, values = batch.positions[wanted], batch.keys[wanted], batch.values[wanted]
         bytes_in = read.bytes_at(end) - self._first_bytes
-        told = batch.path, batch.number, batch.unit
-        return Batch(positions, keys, values, bytes_in, *told)
+        source = batch.path, batch.number, batch.unit
+        return Batch(positions, keys, values, bytes_in, *source)
 
     def enter(self, part: RecordRange, left: Remainder) -> bool:
         """Start these records. Returns False if they were given back while they were read."""
@@ -169,9 +169,9 @@ class Extent:
                 return False
             self._since_s = time.monotonic()
             if self._part is None:
-                self._began_s, self._spent_s = self._since_s, 0.0
+                self._start_s, self._spent_s = self._since_s, 0.0
             self._part, self._left = part, left
-            self._seen = -1, 0.0
+            self._last_check = -1, 0.0
             return True
 
     def position(self) -> int:
@@ -196,7 +196,7 @@ class Extent:
     def paused(self) -> Iterator[None]:
         """Inside the ``with`` block, time counts for no record, and nothing is given back."""
         with self._lock:
-            maps = self._since_s is not None
+            was_mapping = self._since_s is not None
             if self._since_s is not None:
                 self._spent_s += time.monotonic() - self._since_s
                 self._since_s = None
@@ -204,9 +204,9 @@ class Extent:
             yield
         finally:
             with self._lock:
-                if maps:
+                if was_mapping:
                     self._since_s = time.monotonic()
-                    self._seen = -1, 0.0
+                    self._last_check = -1, 0.0
 
     def close(self) -> None:
         """Note that nothing is being mapped, so that nothing can be given back."""
@@ -223,13 +223,13 @@ class Extent:
             if part is None or self._since_s is None:
                 return None
             read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
-            begun = read.number + taken - self._first
+            started = read.number + taken - self._first
             end = part.end if self._last is None else min(part.end, self._last - read.number)
-            left = end - taken + self._unread(read)
-            if self._seen[0] != begun:
-                self._seen = begun, now_s
-            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._seen[1]
-            if not is_heavy(spent_s, begun, left, self._patience_s, at_hand_s):
+            left = end - taken + self._estimate_unread(read)
+            if self._last_check[0] != started:
+                self._last_check = started, now_s
+            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._last_check[1]
+            if not is_heavy(spent_s, started, left, self._patience_s, at_hand_s):
                 return None
             self._left.given_back += len(list(self._left.values))  # atomic: one call into C
             taken = part.start + len(part.batch.values) - self._left.given_back
@@ -238,12 +238,12 @@ class Extent:
                 first=self._last,
                 known=read.number + part.end,
                 kept_bytes=read.bytes_at(taken) - self._first_bytes,
-                record_s=spent_s / begun,
-                read_s=max(0.0, self._began_s - self._made_s),
+                record_s=spent_s / started,
+                read_s=max(0.0, self._start_s - self._created_s),
             )
             return self.rest
 
-    def _unread(self, read: _Read) -> float:
+    def _estimate_unread(self, read: _BatchPosition) -> float:
         """About how many unread records follow within the extent."""
         if self._last is not None or not read.bytes_in:
             return 0.0

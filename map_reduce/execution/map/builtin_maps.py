@@ -66,7 +66,7 @@ class TextCounter:
         self._pace = spiller.pace(LINES_AT_FIRST, LINES_PER_CHECK_MAX)
         self._tracker = tracker
 
-    def run(self, lumps: Iterator[Lump | None]) -> None:
+    def run(self, chunks: Iterator[Lump | None]) -> None:
         """Add all of the text to the collector.
 
         Raises:
@@ -77,41 +77,41 @@ class TextCounter:
         function, table = self._function, self._collector.table
         matching = Matching(function.pattern) if type(function) is maps.Matches else None
         add = adder(function, table) if matching is None else None
-        for lump in lumps:
-            if lump is None:
+        for chunk in chunks:
+            if chunk is None:
                 raise RestartNeeded
             if matching is not None:
-                self._add_matching(matching, lump, table)
-            elif add is not None and not add(lump.data):
+                self._add_matching(matching, chunk, table)
+            elif add is not None and not add(chunk.data):
                 raise RestartNeeded
-            self._enter(lump, [])
-            self.records += lump.lines
-            self.bytes_in = lump.bytes_in
-            if self._pace.look(lump.lines):
+            self._enter(chunk, [])
+            self.records += chunk.lines
+            self.bytes_in = chunk.bytes_in
+            if self._pace.look(chunk.lines):
                 self._collector.spill()
 
-    def _add_matching(self, matching: Matching, lump: Lump, table: SumTable) -> None:
+    def _add_matching(self, matching: Matching, chunk: Lump, table: SumTable) -> None:
         try:
-            lines = matching.lines(lump.data, lump.lines)
+            lines = matching.lines(chunk.data, chunk.lines)
         except UnicodeDecodeError as error:
             raise RestartNeeded from error
-        began_s = time.monotonic()
-        found = filter(matching.search, self._enter(lump, lines))
+        start_s = time.monotonic()
+        found = filter(matching.search, self._enter(chunk, lines))
         added = table.add_from(zip(found, repeat(1), strict=False))
         heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
-        if not isinstance(added, int) or time.monotonic() - began_s > heavy_s:
+        if not isinstance(added, int) or time.monotonic() - start_s > heavy_s:
             raise RestartNeeded  # in the map loop, slow records can be given to others
 
-    def _enter(self, lump: Lump, lines: list[str]) -> Iterator[str]:
+    def _enter(self, chunk: Lump, lines: list[str]) -> Iterator[str]:
         """Yield these lines of a chunk one by one, so that other threads can see the progress."""
 
-        def name(at: int) -> str:
-            last = lump.first_line + lump.lines - 1
-            return f"lines {lump.first_line} to {last} of {lump.place}"
+        def name(index: int) -> str:
+            last = chunk.first_line + chunk.lines - 1
+            return f"lines {chunk.first_line} to {last} of {chunk.place}"
 
         rest = iter(lines)
-        stretch = self.records, lump.lines, rest, name, self.bytes_in, lump.bytes_in
-        self._tracker.enter(Stretch(*stretch))
+        progress = self.records, chunk.lines, rest, name, self.bytes_in, chunk.bytes_in
+        self._tracker.enter(Stretch(*progress))
         return rest
 
 
@@ -137,15 +137,15 @@ def is_ready_made(functions: LoadedFunctions) -> bool:
 def adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
     """A function that adds what a map function finds in lines to the table; False: it cannot."""
     assert compiled is not None
-    add_words, add_fields, held = compiled.add_words, compiled.add_fields, table.table
+    add_words, add_fields, native_table = compiled.add_words, compiled.add_fields, table.table
     if function is maps.words:
-        return lambda data: add_words(held, data, False)
+        return lambda data: add_words(native_table, data, False)
     if function is maps.lower_words:
-        return lambda data: add_words(held, data.lower(), True)
+        return lambda data: add_words(native_table, data.lower(), True)
     if function is maps.lines:
-        return lambda data: add_fields(held, data, 0, None, 0)
+        return lambda data: add_fields(native_table, data, 0, None, 0)
     [field], separator, number = function.fields, function.separator, function.value or 0
-    return lambda data: add_fields(held, data, field, separator, number)
+    return lambda data: add_fields(native_table, data, field, separator, number)
 
 
 class Matching:
@@ -171,15 +171,15 @@ class Matching:
         left = count // RARE + 1
         assert compiled is not None
         find = compiled.find
-        at = find(data, literal, 0)
-        while at >= 0:
+        index = find(data, literal, 0)
+        while index >= 0:
             if not left:
                 self._literal = b""
                 return lines_of(data)
             left -= 1
-            end = data.find(b"\n", at) + 1 or len(data)
-            found += lines_of(data[data.rfind(b"\n", 0, at) + 1 : end])
-            at = find(data, literal, end)
+            end = data.find(b"\n", index) + 1 or len(data)
+            found += lines_of(data[data.rfind(b"\n", 0, index) + 1 : end])
+            index = find(data, literal, end)
         return found
 
 
@@ -191,11 +191,11 @@ def literal_of(pattern: re.Pattern[str]) -> bytes:
     texts = [""]
 
     def walk(parsed: Any) -> None:
-        for kind, what in parsed:
+        for kind, argument in parsed:
             if kind is parser.LITERAL:
-                texts[-1] += chr(what)
-            elif kind is parser.SUBPATTERN and not what[1]:
-                walk(what[3])
+                texts[-1] += chr(argument)
+            elif kind is parser.SUBPATTERN and not argument[1]:
+                walk(argument[3])
             else:
                 texts.append("")
 

@@ -10,7 +10,7 @@ first other result, such as a generator, the rest of the batch becomes one *stre
 stream is added in chunks, so memory is checked even while one record gives a million pairs.
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
-changing the collector. Their size follows the growth of memory (:class:`Pace`). Skipping bad
+changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
 records and noting each record for a crash report are wrappers around the map function.
 """
 
@@ -70,7 +70,7 @@ class Mapper:
         """Map all records, and return the task's output.
 
         Raises:
-            Stopped: user code raised, or returned something invalid.
+            UserCodeFailure: user code raised, or returned something invalid.
             InputError: the split cannot be read.
             RestartNeeded: the collector cannot go on.
         """

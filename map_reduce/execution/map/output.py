@@ -25,7 +25,7 @@ class MapOutputWriter:
 
     def __init__(self, path: Path, small: bytearray | None) -> None:
         self._path = path
-        self._small = small
+        self._buffer = small
         self._file: BinaryIO | None = None
         if small is None:
             self._open()
@@ -35,12 +35,12 @@ class MapOutputWriter:
     def write(self, data: bytes) -> None:
         """Append a segment. Raises OSError."""
         if self._file is None:
-            assert self._small is not None
-            if len(self._small) + len(data) <= SMALL_BYTES_MAX:
-                self._small += data
+            assert self._buffer is not None
+            if len(self._buffer) + len(data) <= SMALL_BYTES_MAX:
+                self._buffer += data
                 return
-            self._open().write(self._small)
-            self._small.clear()
+            self._open().write(self._buffer)
+            self._buffer.clear()
         assert self._file is not None
         self._file.write(data)
 

@@ -62,25 +62,25 @@ def sample_bounds(
     inputs: Sequence[Iterator[Batch]],
     functions: LoadedFunctions,
     ranges: int,
-    begin: Begin = lambda number, batch, at: None,
+    begin: Begin = lambda number, batch, index: None,
 ) -> Sampled:
     """Map some records of each input, and cut their keys into ranges of about equal weight.
 
     Records that cannot be mapped are left out: the job itself will report them.
 
     Raises:
-        Stopped: two keys have no order.
+        UserCodeFailure: two keys have no order.
         InputError: the records cannot be read.
     """
     with _time_limit(MAPPING_S_MAX) as limit:
-        groups, origins = _mapped(inputs, functions.map, limit, begin)
+        groups, origins = _map_sample(inputs, functions.map, limit, begin)
     try:
         keys = in_order(groups)
     except IncomparableError as error:
-        whence = " and ".join(
+        origins_text = " and ".join(
             f"{shown(key)} is from the record {shown(origins[id(key)])}" for key in error.values
         )
-        raise Unsortable(error, whence) from error
+        raise Unsortable(error, origins_text) from error
     combines = functions.combine is not None
     weights = [1 if combines else len(groups[key]) for key in keys]
     bounds = _quantiles(keys, weights, ranges)
@@ -102,20 +102,20 @@ class _TimeLimit:
     """A signal handler that raises only in user code, and otherwise notes that time is over."""
 
     is_over = False
-    _is_kept = False
+    _is_in_user_code = False
 
     def __call__(self, *_: object) -> None:
         self.is_over = True
-        if self._is_kept:
+        if self._is_in_user_code:
             raise _TimeIsOver
 
-    def keep(self, call: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
+    def call_interruptibly(self, call: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
         """Call a function and return its result. Raises _TimeIsOver."""
-        self._is_kept = True
+        self._is_in_user_code = True
         try:
             return call(*arguments)
         finally:
-            self._is_kept = False
+            self._is_in_user_code = False
 
 
 @contextmanager
@@ -134,7 +134,7 @@ def _time_limit(limit_s: float) -> Iterator[_TimeLimit]:
         signal.signal(signal.SIGALRM, before)
 
 
-def _mapped(
+def _map_sample(
     inputs: Sequence[Iterator[Batch]],
     map: Callable[[Any, Any], Any],
     limit: _TimeLimit,
@@ -142,32 +142,34 @@ def _mapped(
 ) -> tuple[Groups, dict[int, Any]]:
     """The keys of the records' pairs, each with one value for each pair; and for each key, by its
     identity, a record that gave it."""
-    made = _SampledPairs(limit)
+    sampled = _SampledPairs(limit)
     tasks: dict[int, Begun] = {}  # one for each input
-    may_give_late = isinstance(map, PerTask)
+    may_emit_at_end = isinstance(map, PerTask)
     end_s = time.monotonic() + SAMPLE_S_MAX
     try:
-        for number, batch, at in _in_turn(inputs):
-            is_enough = made.pairs or may_give_late
-            if made.pairs >= SAMPLE_PAIRS_MAX or (is_enough and time.monotonic() > end_s):
+        for number, batch, index in _round_robin(inputs):
+            is_enough = sampled.pairs or may_emit_at_end
+            if sampled.pairs >= SAMPLE_PAIRS_MAX or (is_enough and time.monotonic() > end_s):
                 break
             if limit.is_over:
                 break
-            begin(number, batch, at)
+            begin(number, batch, index)
             if number not in tasks:
                 tasks[number] = begun(map)
-            made.take(batch.values[at], tasks[number].call, batch.keys[at], batch.values[at])
+            sampled.take(
+                batch.values[index], tasks[number].call, batch.keys[index], batch.values[index]
+            )
         for task in tasks.values():
             if not limit.is_over:
-                made.take("the last one", task.end)
+                sampled.take("the last one", task.end)
     except _TimeIsOver:
         pass
-    return made.groups, made.origins
+    return sampled.groups, sampled.origins
 
 
-def _in_turn(inputs: Sequence[Iterator[Batch]]) -> Iterator[tuple[int, Batch, int]]:
+def _round_robin(inputs: Sequence[Iterator[Batch]]) -> Iterator[tuple[int, Batch, int]]:
     """Yield a record of each input, then the next of each: input number, batch and place in it."""
-    for records in zip_longest(*(_records(batches) for batches in inputs)):
+    for records in zip_longest(*(_first_records(batches) for batches in inputs)):
         for number, record in enumerate(records):
             if record:
                 yield number, *record
@@ -186,7 +188,7 @@ class _SampledPairs:
         """Add the pairs of a call for this record. Raises _TimeIsOver."""
         groups = self.groups
         try:
-            for key in self._limit.keep(_keys, call, *arguments):
+            for key in self._limit.call_interruptibly(_emitted_keys, call, *arguments):
                 known = len(groups)
                 groups[key].append(None)
                 self.pairs += 1
@@ -198,19 +200,19 @@ class _SampledPairs:
             return
 
 
-def _keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
+def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
     """The keys of a call's first pairs. All pairs are read first, because a record that raises is
     left out, and its other keys may not be comparable with the rest."""
-    made = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
-    for key in made:
+    keys = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
+    for key in keys:
         hash(key)
         compare(key)
-    return made
+    return keys
 
 
-def _records(batches: Iterator[Batch]) -> Iterator[tuple[Batch, int]]:
+def _first_records(batches: Iterator[Batch]) -> Iterator[tuple[Batch, int]]:
     """The first records, each as its batch and its place there."""
-    records = ((batch, at) for batch in batches for at in range(len(batch.values)))
+    records = ((batch, index) for batch in batches for index in range(len(batch.values)))
     return islice(records, SAMPLE_RECORDS_MAX)
 
 
@@ -223,5 +225,5 @@ def _quantiles(keys: list[Any], weights: list[int], ranges: int) -> list[Any]:
     if not ends:
         return []
     marks = Counter(bisect_left(ends, ends[-1] * cut / ranges) for cut in range(1, ranges))
-    cuts = {at + 1 for at in marks} | {at for at, many in marks.items() if many > 1}
+    cuts = {index + 1 for index in marks} | {index for index, count in marks.items() if count > 1}
     return [keys[cut] for cut in sorted(cuts) if 0 < cut < len(keys)]

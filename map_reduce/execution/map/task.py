@@ -78,7 +78,7 @@ class MapTask:
         """Map the split. ``on_restart`` is called before records are mapped a second time.
 
         Raises:
-            Stopped: user code raised, or returned something invalid.
+            UserCodeFailure: user code raised, or returned something invalid.
             InputError: the split cannot be read.
             OSError: pairs that do not fit in memory cannot be written.
         """

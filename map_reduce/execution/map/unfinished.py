@@ -109,14 +109,14 @@ class ChangeDetector:
         """Watch those objects in the values that user code holds, and forget released ones.
 
         Raises:
-            Stopped: see :meth:`check`.
+            UserCodeFailure: see :meth:`check`.
         """
         self.check()
         self._objects = externally_referenced(chain(self._objects, values))
         self._checksums = list(map(_checksum, self._objects))
 
     def check(self) -> None:
-        """Raise Stopped if a watched object has changed."""
+        """Raise UserCodeFailure if a watched object has changed."""
         for watched, checksum in zip(self._objects, self._checksums, strict=True):
             if _checksum(watched) != checksum:
                 raise Stopped(

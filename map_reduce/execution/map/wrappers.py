@@ -113,7 +113,7 @@ class SkippingMap:
         return key, value
 
     def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
-        """Raise Stopped if a key or value cannot be pickled."""
+        """Raise UserCodeFailure if a key or value cannot be pickled."""
         for key, value in pairs:
             if type(key) not in SCALARS and (reason := pickles(key)):
                 raise self._cursor.failure(BadKeyError, told_of_unpicklable(key, "key", reason))

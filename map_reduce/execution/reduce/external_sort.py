@@ -53,7 +53,7 @@ class SortedRuns:
         self._path = path
         self._generations: list[Runs] = []  # of single runs, of runs merged from FAN_IN of these, …
         self._ends: list[Any] = []  # the first and last key of each run
-        self._most = 0  # the most pairs in a piece
+        self._piece_pairs = 0  # the most pairs in a piece
 
     def __len__(self) -> int:
         return sum(runs.runs for runs in self._generations)
@@ -73,11 +73,11 @@ class SortedRuns:
         """Write a run of ``pairs`` sorted pairs. Call :meth:`settle` after freeing them.
 
         Raises:
-            Stopped: a key or value does not pickle, though it did before.
+            UserCodeFailure: a key or value does not pickle, though it did before.
             OSError: the file cannot be written.
         """
-        most = max(1, pairs // (2 * FAN_IN))
-        self._most = min(self._most or most, most)
+        piece_pairs = max(1, pairs // (2 * FAN_IN))
+        self._piece_pairs = min(self._piece_pairs or piece_pairs, piece_pairs)
         self._write(0, chunks)
 
     def settle(self) -> None:
@@ -86,7 +86,7 @@ class SortedRuns:
         while number < len(self._generations):
             runs = self._generations[number]
             if runs.runs >= FAN_IN:
-                blocks = ((block.keys, block.values) for block, _ in merged(_heads(runs)))
+                blocks = ((block.keys, block.values) for block, _ in merged(_open_runs(runs)))
                 self._write(number + 1, blocks)
                 runs.close()
             number += 1
@@ -97,7 +97,7 @@ class SortedRuns:
             self._generations.append(Runs(path, FAN_IN))
         runs = self._generations[generation]
         before = runs.bytes
-        runs.add(encoded_in_order(runs.runs, _of_size(chunks, self._most)))
+        runs.add(encoded_in_order(runs.runs, _rechunk(chunks, self._piece_pairs)))
         self.bytes += runs.bytes - before
 
     @property
@@ -106,9 +106,9 @@ class SortedRuns:
         return sum(runs.bytes for runs in self._generations)
 
     def merged(self) -> Iterator[tuple[Pairs, int]]:
-        """The merged pairs; see :func:`merged`."""
+        """The merged pairs; see :func:`merge_runs`."""
         oldest_first = reversed(self._generations)
-        return merged(list(chain.from_iterable(map(_heads, oldest_first))))
+        return merged(list(chain.from_iterable(map(_open_runs, oldest_first))))
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
         """Yield the segments of all runs, one run after another, each with its length in bytes."""
@@ -123,13 +123,13 @@ class SortedRuns:
             runs.close()
 
 
-class _Head:
+class _RunReader:
     """The current piece of a run."""
 
     def __init__(self, pieces: Iterator[tuple[int, Segment]]) -> None:
         self.keys: list[Any] = []
         self.values: list[Any] = []
-        self.at = 0  # the first pair that was not given out yet
+        self.index = 0  # the first pair that was not given out yet
         self.read_bytes = 0  # since the last call of take_read()
         self._pieces = pieces
 
@@ -138,62 +138,62 @@ class _Head:
         piece = next(self._pieces, None)
         if piece is None:
             return False
-        self.at = 0
+        self.index = 0
         read_bytes, segment = piece
         keys, counts, self.values = segment.lists
         self.read_bytes += read_bytes
         self.keys = keys if counts is None else [*chain.from_iterable(map(repeat, keys, counts))]
         return True
 
-    def has_any(self) -> bool:
-        return self.at < len(self.keys)
+    def has_pairs(self) -> bool:
+        return self.index < len(self.keys)
 
-    def give(self, block: Pairs, end: int) -> None:
+    def move_to(self, block: Pairs, end: int) -> None:
         """Move the pairs before ``end`` to the block."""
-        if self.at < end:
-            block.keys += self.keys[self.at : end]
-            block.values += self.values[self.at : end]
-            self.at = end
+        if self.index < end:
+            block.keys += self.keys[self.index : end]
+            block.values += self.values[self.index : end]
+            self.index = end
 
-    def take_read(self) -> int:
+    def take_read_bytes(self) -> int:
         read_bytes, self.read_bytes = self.read_bytes, 0
         return read_bytes
 
 
-def _heads(runs: Runs) -> list[_Head]:
+def _open_runs(runs: Runs) -> list[_RunReader]:
     def pieces(number: int) -> Iterator[tuple[int, Segment]]:
         return ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
 
-    return [_Head(pieces(number)) for number in range(runs.runs)]
+    return [_RunReader(pieces(number)) for number in range(runs.runs)]
 
 
-def merged(heads: list[_Head]) -> Iterator[tuple[Pairs, int]]:
+def merged(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
     """Yield the pairs of all runs in order, in blocks, each with the bytes read for it. Only the
     last key of a block can also be the first of the next one.
 
     Raises:
-        Stopped: two keys have no order.
+        UserCodeFailure: two keys have no order.
     """
-    heads = [head for head in heads if head.load()]
-    while heads:
+    readers = [reader for reader in readers if reader.load()]
+    while readers:
         block = Pairs()
         try:
-            bound = min(head.keys[-1] for head in heads)
-            for head in heads:
-                head.give(block, bisect_left(head.keys, bound, head.at))
+            bound = min(reader.keys[-1] for reader in readers)
+            for reader in readers:
+                reader.move_to(block, bisect_left(reader.keys, bound, reader.index))
             block.sort()
         except (TypeError, NotInOrder):
-            sorted_keys(chain(block.keys, *(head.keys for head in heads)))  # names the keys
+            sorted_keys(chain(block.keys, *(reader.keys for reader in readers)))  # names the keys
             raise
-        for head in heads:  # also the bound itself, which can continue for many pieces
-            while head.has_any() and head.keys[head.at] == bound:
-                head.give(block, bisect_right(head.keys, bound, head.at))
-                if not head.has_any() and head.load():
-                    yield block, sum(head.take_read() for head in heads)
+        for reader in readers:  # also the bound itself, which can continue for many pieces
+            while reader.has_pairs() and reader.keys[reader.index] == bound:
+                reader.move_to(block, bisect_right(reader.keys, bound, reader.index))
+                if not reader.has_pairs() and reader.load():
+                    yield block, sum(reader.take_read_bytes() for reader in readers)
                     block = Pairs()
         if block.keys:
-            yield block, sum(head.take_read() for head in heads)
-        heads = [head for head in heads if head.has_any()]
+            yield block, sum(reader.take_read_bytes() for reader in readers)
+        readers = [reader for reader in readers if reader.has_pairs()]
 
 
 def whole(
@@ -204,30 +204,30 @@ def whole(
     Args:
         file: the file for a key's values if they do not fit in memory.
     """
-    held: Any = None  # the last key's values so far; more may follow
+    pending: Any = None  # the last key's values so far; more may follow
     key: Any = None
     for block, read_bytes in blocks:
-        keys, lists = _listed(block)
+        keys, lists = _group_block(block)
         filled = gauge.is_filled(read_bytes)
-        if held is not None:
+        if pending is not None:
             if keys[0] == key:
-                held.extend(lists[0])
-                keys[0], lists[0] = key, held
+                pending.extend(lists[0])
+                keys[0], lists[0] = key, pending
             else:
                 keys.insert(0, key)
-                lists.insert(0, held)
-        key, held = keys.pop(), lists.pop()
-        if filled and not keys and type(held) is list:
-            values, held = held, StoredValues(file)
-            held.extend(values)
+                lists.insert(0, pending)
+        key, pending = keys.pop(), lists.pop()
+        if filled and not keys and type(pending) is list:
+            values, pending = pending, StoredValues(file)
+            pending.extend(values)
             del values
             gauge.relieved()
-        yield keys, list(map(_readable, lists)), read_bytes
-    if held is not None:
-        yield [key], [_readable(held)], 0
+        yield keys, list(map(_view_if_on_disk, lists)), read_bytes
+    if pending is not None:
+        yield [key], [_view_if_on_disk(pending)], 0
 
 
-def _listed(block: Pairs) -> tuple[list[Any], list[Any]]:
+def _group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
     keys, counts = grouped(block.keys)
     values = block.values
     block.clear()
@@ -237,7 +237,7 @@ def _listed(block: Pairs) -> tuple[list[Any], list[Any]]:
     return keys, [values[first:last] for first, last in pairwise(ends)]
 
 
-def _readable(values: Any) -> Any:
+def _view_if_on_disk(values: Any) -> Any:
     return values.view() if type(values) is StoredValues else values
 
 
@@ -250,22 +250,22 @@ def chunks_of(
         yield [key] * len(values), values
 
 
-def _of_size(
-    chunks: Iterable[tuple[list[Any], list[Any]]], most: int
+def _rechunk(
+    chunks: Iterable[tuple[list[Any], list[Any]]], piece_pairs: int
 ) -> Iterator[tuple[list[Any], list[Any]]]:
-    """The same pairs, ``most`` at a time."""
+    """The same pairs, ``piece_pairs`` at a time."""
     keys: list[Any] = []
     values: list[Any] = []
-    for some, of_some in chunks:
-        if not keys and len(some) > most:
-            keys, values = some, of_some
+    for chunk_keys, chunk_values in chunks:
+        if not keys and len(chunk_keys) > piece_pairs:
+            keys, values = chunk_keys, chunk_values
         else:
-            keys += some
-            values += of_some
-        if len(keys) >= most:
-            whole_ones = len(keys) - len(keys) % most
-            for first in range(0, whole_ones, most):
-                yield keys[first : first + most], values[first : first + most]
-            keys, values = keys[whole_ones:], values[whole_ones:]
+            keys += chunk_keys
+            values += chunk_values
+        if len(keys) >= piece_pairs:
+            full_length = len(keys) - len(keys) % piece_pairs
+            for first in range(0, full_length, piece_pairs):
+                yield keys[first : first + piece_pairs], values[first : first + piece_pairs]
+            keys, values = keys[full_length:], values[full_length:]
     if keys:
         yield keys, values

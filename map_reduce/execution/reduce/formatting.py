@@ -28,17 +28,17 @@ class Formatted:
         self.form: Form
         self.packing: Packing
         self.form, self.packing = split_format(format)  # type: ignore[assignment]
-        self._line = _line_of(self.form)
+        self._format_result = _choose_formatter(self.form)
 
     def __call__(self, key: Any, values: Any) -> Any:
         return self.text(key, self.reduce(key, values))
 
     def text(self, key: Any, result: Any) -> Any:
         """A result as it is written to the file."""
-        return self._line(key, read_iterator(result))
+        return self._format_result(key, read_iterator(result))
 
 
-def _line_of(form: str) -> Callable[[Any, Any], Any]:
+def _choose_formatter(form: str) -> Callable[[Any, Any], Any]:
     if form != "parquet":
         return line_of(form)
     from map_reduce.writers.arrow import fitting  # late: few jobs write Parquet

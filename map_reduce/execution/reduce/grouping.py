@@ -71,7 +71,7 @@ class GeneralMerger:
         """Yield all keys with their values, in order if the job sorts.
 
         Raises:
-            Stopped: a key's own methods raised, or two keys have no order.
+            UserCodeFailure: a key's own methods raised, or two keys have no order.
             OSError: data that does not fit in memory cannot be written.
         """
         with closing(self._overflow) as overflow:

@@ -16,7 +16,7 @@ def check_hashes(header: Header, segment: Segment, source: str) -> None:
     """Compare the fingerprint in a segment's header with that of its keys in this process.
 
     Raises:
-        Stopped: the hash of a user's class of keys differs.
+        UserCodeFailure: the hash of a user's class of keys differs.
         ConfigError: the hashes of str and bytes differ.
     """
     if is_of_plain_keys(header.hashes):

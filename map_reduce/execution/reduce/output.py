@@ -54,7 +54,7 @@ class ResultWriter:
         digests: whether to compute that file's digest.
     """
 
-    nothing = dump_lists([], [])
+    EMPTY_OUTPUT = dump_lists([], [])
     """The bytes if there are no results."""
 
     def __init__(self, path: Path, *, digests: bool = True) -> None:
@@ -81,7 +81,7 @@ class ResultWriter:
         """Write all results that are held.
 
         Raises:
-            Stopped: a result does not pickle; the error names its key and type.
+            UserCodeFailure: a result does not pickle; the error names its key and type.
         """
         keys, values = self.keys, self.values
         first = 0
@@ -98,19 +98,19 @@ class ResultWriter:
         held. Raises as :meth:`flush`."""
         self.flush()
         for data, records in parts:
-            self._put(data)
+            self._append(data)
             self.records += records
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
         try:
-            data = self._encoded(keys, values)
+            data = self._encode(keys, values)
         except MemoryError:
             raise
         except Exception as error:  # a user's __reduce__ can raise anything
-            raise _unpicklable(keys, values, error) from error
-        self._put(data)
+            raise _explain_unpicklable(keys, values, error) from error
+        self._append(data)
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         self.bytes += len(data)
         if self._file is None:
             if self.bytes <= INLINE_BYTES_MAX:
@@ -122,19 +122,19 @@ class ResultWriter:
         if self._digest is not None:
             self._digest.update(data)
 
-    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return dump_lists(keys, values, apart=1)
 
     def finish(self) -> OutputPart:
         """Write the rest. If there is a file, the part's ref has no name: the node adds it.
 
         Raises:
-            Stopped: as :meth:`flush`.
+            UserCodeFailure: as :meth:`flush`.
             OSError: the file cannot be written.
         """
         self.flush()
         if self._file is None:
-            inline = self._inline or self.nothing
+            inline = self._inline or self.EMPTY_OUTPUT
             self.bytes = len(inline)
             return OutputPart(self.records, inline, None)
         self._file.close()
@@ -147,14 +147,14 @@ class ResultWriter:
             self._file.close()
 
 
-def _unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
+def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
     for key, value in zip(keys, values, strict=True):
-        if why := pickles(value):
+        if reason := pickles(value):
             return Stopped(
                 ReduceError,
                 f"from reduce, for key {shown(key)}: {shown(value)}",
                 f"reduce returned a {type(value).__name__}, which cannot be sent to "
-                f"another process ({why}); return plain data, such as a number, a str, "
+                f"another process ({reason}); return plain data, such as a number, a str, "
                 "a list or a dict",
                 unpicklable=True,
             )
@@ -164,7 +164,7 @@ def _unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stoppe
 class TextWriter(ResultWriter):
     """A ResultWriter whose values are the text of each key in turn."""
 
-    nothing = b""
+    EMPTY_OUTPUT = b""
 
     def __init__(
         self, path: Path, form: Form, packing: Packing = "", *, digests: bool = True
@@ -193,21 +193,21 @@ class TextWriter(ResultWriter):
     def flush(self) -> None:
         super().flush()
         if self._texts:
-            self._put(b"".join(self._texts))
+            self._append(b"".join(self._texts))
             self.records += self._keys_of_texts
             self._texts.clear()
             self._keys_of_texts = 0
 
-    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return bytes_of_lines(values)
 
-    def _put(self, data: bytes) -> None:
-        super()._put(data if self._packer is None else self._packer.compress(data))
+    def _append(self, data: bytes) -> None:
+        super()._append(data if self._packer is None else self._packer.compress(data))
 
     def finish(self) -> OutputPart:
         self.flush()
         if self._packer is not None:
-            super()._put(self._packer.flush())
+            super()._append(self._packer.flush())
         part = super().finish()
         return OutputPart(part.records, part.inline, part.ref, self._form, self._packing)
 
@@ -217,13 +217,17 @@ class TableWriter(ResultWriter):
     of each column is known."""
 
     def finish(self) -> OutputPart:
-        """See ResultWriter. Also raises Stopped if the results have no common columns."""
+        """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
         from map_reduce.writers.arrow import table_of, write_parquet  # late: few jobs need it
 
-        made = super().finish()
+        pickled_part = super().finish()
 
         def tables() -> Iterator[Any]:
-            with io.BytesIO(made.inline) if made.ref is None else open(self._path, "rb") as file:
+            with (
+                io.BytesIO(pickled_part.inline)
+                if pickled_part.ref is None
+                else open(self._path, "rb") as file
+            ):
                 while file.tell() < size:
                     yield table_of(*load(file, "the results"))
 
@@ -238,13 +242,13 @@ class TableWriter(ResultWriter):
         if self.bytes <= INLINE_BYTES_MAX:
             data = self._path.read_bytes()
             self._path.unlink()
-            return OutputPart(made.records, data, None, "parquet")
+            return OutputPart(pickled_part.records, data, None, "parquet")
         digest = new_digest()
         with open(self._path, "rb") as file:
             while data := file.read(PIECE_BYTES):
                 digest.update(data)
         ref = BlockRef("", self.bytes, digest.digest())
-        return OutputPart(made.records, b"", ref, "parquet")
+        return OutputPart(pickled_part.records, b"", ref, "parquet")
 
 
 def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:

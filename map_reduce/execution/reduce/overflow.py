@@ -107,12 +107,12 @@ class Overflow:
         """Make room by moving data of ``groups`` to disk.
 
         Raises:
-            Stopped: a key or value does not pickle, though it did before.
+            UserCodeFailure: a key or value does not pickle, though it did before.
             OSError: a file cannot be written.
         """
         last = self.level == (RANGE_LEVELS_MAX if self._sorts else len(PRIMES))
         if last or not self.has_runs:
-            self._store(groups, all_keys=last or len(groups) <= FEW_KEYS)
+            self._move_values_to_disk(groups, all_keys=last or len(groups) <= FEW_KEYS)
             if last:
                 self._gauge.relieved()
                 return
@@ -122,9 +122,9 @@ class Overflow:
 
     def run(self, groups: Groups) -> None:
         """Write everything in memory to disk, except for keys whose values are there already."""
-        ordered = self._ordered(groups)
-        stored = _stored_in(groups)
-        irregular = _stored_in(groups.irregular)
+        ordered = self._sort_for_merging(groups)
+        stored = _entries_on_disk(groups)
+        irregular = _entries_on_disk(groups.irregular)
         for key in stored:
             del groups[key]
         self._add_to_sample(groups)
@@ -132,7 +132,7 @@ class Overflow:
             keys = [key for key in ordered if key not in stored] if stored else ordered
             self.merging.add(chunks_of(groups, keys), sum(map(len, groups.values())))
         elif groups:
-            self._cut(groups)
+            self._write_parts(groups)
         groups.clear()
         groups.update(stored)
         groups.irregular.update(irregular)
@@ -148,19 +148,19 @@ class Overflow:
             del self._sample[::2]
             self._keys_per_run = max(1, self._keys_per_run // 2)
 
-    def _chosen_ranges(self) -> RangePartitioner:
+    def _choose_ranges(self) -> RangePartitioner:
         """Return the ranges of the parts. They are chosen once, from the sample so far."""
         if self.ranges is None:
             self.ranges = RangePartitioner.cut(sorted_keys(self._sample), PARTS)
         return self.ranges
 
     def samples_of_parts(self) -> list[list[Any]]:
-        """Return some of the keys of each part. Raises Stopped if two keys have no order."""
+        """Return some of the keys of each part. Raises UserCodeFailure if two keys have no order."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]
         return self.ranges.stretches(self._sample)
 
-    def _ordered(self, groups: Groups) -> list[Any]:
+    def _sort_for_merging(self, groups: Groups) -> list[Any]:
         """The sorted keys if they can be a run. Otherwise merging ends, and the list is empty."""
         if self.merging is None or not groups:
             return []
@@ -183,26 +183,26 @@ class Overflow:
             for held_bytes, segment in merging.segments():
                 groups.take(*segment.lists)
                 if self._gauge.is_filled(held_bytes):
-                    self._cut(groups)
+                    self._write_parts(groups)
                     groups.clear()
                     self._gauge.relieved()
-        self._cut(groups)
+        self._write_parts(groups)
         self._merged_bytes = merging.bytes
 
-    def _cut(self, groups: Groups) -> None:
+    def _write_parts(self, groups: Groups) -> None:
         """Write a run, divided into parts."""
         if not groups:
             return
-        ranges = self._chosen_ranges() if self._sorts else None
+        ranges = self._choose_ranges() if self._sorts else None
         plain, level = not groups.irregular, 0 if self._sorts else self.level
-        made = written(groups, PARTS, plain=plain, level=level, ranges=ranges)
-        self.runs.add((part, data) for part, data, _ in made)
+        segments = written(groups, PARTS, plain=plain, level=level, ranges=ranges)
+        self.runs.add((part, data) for part, data, _ in segments)
 
     def run_in_order(self, pairs: Pairs) -> None:
         """Write sorted pairs to disk. Earlier runs can have the same keys.
 
         Raises:
-            Stopped: as for :meth:`relieve`, or two keys have no order.
+            UserCodeFailure: as for :meth:`relieve`, or two keys have no order.
             OSError: a file cannot be written.
         """
         self._add_to_sample(pairs.keys)
@@ -211,26 +211,26 @@ class Overflow:
         if pairs.keys and self.merging is not None:
             self.merging.add(iter([(pairs.keys, pairs.values)]), len(pairs))
         elif pairs.keys:
-            made = written_in_order(pairs, self._chosen_ranges())
-            self.runs.add((part, data) for part, data, _ in made)
+            segments = written_in_order(pairs, self._choose_ranges())
+            self.runs.add((part, data) for part, data, _ in segments)
         pairs.clear()
         if self.merging is not None:
             self.merging.settle()
         self._gauge.relieved()
 
-    def _store(self, groups: Groups, *, all_keys: bool) -> None:
+    def _move_values_to_disk(self, groups: Groups, *, all_keys: bool) -> None:
         bound = 0 if all_keys else sum(map(len, groups.values())) // LARGE_SHARE
         moved: dict[int, StoredValues] = {}  # by the identity of the lists that the values leave
-        held: dict[Any, Any] = groups  # a StoredValues accepts new values like a list
-        for key, values in held.items():
+        entries: dict[Any, Any] = groups  # a StoredValues accepts new values like a list
+        for key, values in entries.items():
             if len(values) > bound and type(values) is list:
                 moved[id(values)] = stored = StoredValues(self.values)
                 stored.extend(values)
-                held[key] = stored
+                entries[key] = stored
         if moved and groups.irregular:
-            of_forms: dict[Any, Any] = groups.irregular
-            for form, values in of_forms.items():
-                of_forms[form] = moved.get(id(values), values)
+            by_form: dict[Any, Any] = groups.irregular
+            for form, values in by_form.items():
+                by_form[form] = moved.get(id(values), values)
 
     def close(self) -> None:
         """Delete its files. That of values is deleted when none of them is used any more."""
@@ -241,11 +241,11 @@ class Overflow:
 
 def readable(groups: Groups) -> None:
     """Replace values on disk by the lists through which reduce reads them."""
-    held: dict[Any, Any] = groups
-    for key, values in held.items():
+    entries: dict[Any, Any] = groups
+    for key, values in entries.items():
         if type(values) is StoredValues:
-            held[key] = values.view()
+            entries[key] = values.view()
 
 
-def _stored_in(held: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: values for key, values in held.items() if type(values) is StoredValues}
+def _entries_on_disk(entries: dict[Any, Any]) -> dict[Any, Any]:
+    return {key: values for key, values in entries.items() if type(values) is StoredValues}

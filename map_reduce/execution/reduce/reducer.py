@@ -114,7 +114,7 @@ class ReduceTask:
         """Reduce one partition. Each segment comes with the name of its source, for messages.
 
         Raises:
-            Stopped: user code raised, or a key's hash differs between processes.
+            UserCodeFailure: user code raised, or a key's hash differs between processes.
             ConfigError: the hashes of all keys differ between processes.
         """
         bytes_before, self._has_only_ints = self.bytes_in, False
@@ -126,7 +126,7 @@ class ReduceTask:
                     self._reduce_batch(batch, bytes_before)
 
     def end(self) -> None:
-        """Add the results that reduce gives after the last key. Raises Stopped."""
+        """Add the results that reduce gives after the last key. Raises UserCodeFailure."""
         try:
             for key, result in self._end():
                 self.results.keys.append(key)

@@ -34,18 +34,18 @@ class InOrder:
 
     def _sort_on_disk(self, values: Values) -> None:
         """Sort values that do not fit in memory: parts are sorted and then merged."""
-        by = self.key
+        sort_key = self.key
         ranks: set[Key | None] = set()
 
         def sort(part: list[Any]) -> list[Any]:
-            ranks.add(ranks_of(part if by is None else [by(value) for value in part]))
-            return in_order(part, by)
+            ranks.add(ranks_of(part if sort_key is None else [sort_key(value) for value in part]))
+            return in_order(part, sort_key)
 
         def merged_by() -> Key | None:
             """The fastest sort key that is right for all parts."""
-            ranked = next((way for way in (Ranked, rank) if way in ranks), None)
-            if by is None or ranked is None:
-                return by or ranked
-            return lambda value: ranked(by(value))
+            ranked = next((candidate for candidate in (Ranked, rank) if candidate in ranks), None)
+            if sort_key is None or ranked is None:
+                return sort_key or ranked
+            return lambda value: ranked(sort_key(value))
 
         values.sort_with(sort, merged_by)

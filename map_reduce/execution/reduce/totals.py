@@ -47,7 +47,7 @@ class Totals:
             if len(self.table) > KEYS_MOVED_MAX:
                 return segment
             self._sums, self.table = moved(self.table), None
-        return None if _added(self._sums, segment) else segment
+        return None if _add_to_dict(self._sums, segment) else segment
 
     def as_dict(self) -> dict[Any, int]:
         return self._sums if self.table is None else moved(self.table)
@@ -64,7 +64,7 @@ class Totals:
             yield 0, Segment(list(self._sums), None, list(self._sums.values()))
 
 
-def _added(sums: dict[Any, int], segment: Segment) -> bool:
+def _add_to_dict(sums: dict[Any, int], segment: Segment) -> bool:
     """Add a segment's values to the sums. Returns False and changes nothing if they are not ints,
     or if a key has several."""
     keys, counts, values = segment.lists

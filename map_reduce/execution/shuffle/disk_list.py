@@ -1,10 +1,10 @@
 """Keeps the values of one key on disk, for reduce, if they do not fit in memory.
 
-    append, extend ──▶ StoredValues ──▶ pieces in a file: [v v v …][v v v …][v v …]
+    append, extend ──▶ DiskValuesBuilder ──▶ pieces in a file: [v v v …][v v v …][v v …]
                             │
-                            └─ view() ──▶ Values, for the user: a list that reads them on demand
+                            └─ view() ──▶ DiskValues, for the user: a list that reads them on demand
 
-:class:`Values` is a list: for ``isinstance``, and in all its operations. Its items are described by
+:class:`DiskValues` is a list: for ``isinstance``, and in all its operations. Its items are described by
 *runs*: ranges of the file, and lists of later additions. Slicing, joining, extending and reversing
 create new runs and read nothing::
 
@@ -16,9 +16,9 @@ create new runs and read nothing::
 
 **Functions written in C can read a list without its methods.** Most do so only with plain lists,
 and iterate over any other. The rest take the length of the plain list underneath (``array.array``),
-or its items too (``heapq.heapify``). So under a :class:`ListValues` is a plain list of the same
+or its items too (``heapq.heapify``). So under a :class:`DiskListValues` is a plain list of the same
 length, whose items raise an error on any use; the error says what to do. If even that list does not
-fit in memory, the values are a :class:`Values`, which no C function takes for a list.
+fit in memory, the values are a :class:`DiskValues`, which no C function takes for a list.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ _Read = Callable[[ValuePiece, Any], Any]
 """Returns the value at a position of a piece, or the values in a slice."""
 
 
-class _Pieces:
+class _PieceList:
     """Values in a file. More can be added; existing ones keep their places."""
 
     __slots__ = ("bytes", "ends", "file", "pieces", "version")
@@ -82,15 +82,15 @@ class _Pieces:
     def add(self, values: list[Any], pinned: Container[int]) -> int:
         """Write all values, or none if this raises. Returns how many the last piece has. For
         ``pinned`` and the errors, see :meth:`ValueFile.write`."""
-        made: list[tuple[ValuePiece, int]] = []
+        new_pieces: list[tuple[ValuePiece, int]] = []
         first = count = 0
         while first < len(values):
             count = at_a_time(values, first, VALUES_MAX, PIECE_BYTES_MAX)
-            made.append(
+            new_pieces.append(
                 (self.file.write(values[first : first + count], self.version, pinned), count)
             )
             first += count
-        for piece, count in made:
+        for piece, count in new_pieces:
             self.pieces.append(piece)
             self.ends.append(len(self) + count)
             self.bytes += piece.place[1]
@@ -112,61 +112,61 @@ class StoredValues:
 
     def __init__(self, file: ValueFile, pinned: Container[int] = ()) -> None:
         self._pinned = pinned
-        self._pieces = _Pieces(file)
-        self._held: list[Any] = []
+        self._pieces = _PieceList(file)
+        self._in_memory: list[Any] = []
         self._most = VALUES_AT_FIRST
 
     def append(self, value: Any) -> None:
-        self._held.append(value)
-        if len(self._held) >= self._most:
+        self._in_memory.append(value)
+        if len(self._in_memory) >= self._most:
             self._write()
 
     def extend(self, values: Iterable[Any]) -> None:
         values = iter(values)
-        while some := list(islice(values, self._most - len(self._held))):
-            self._held += some
-            if len(self._held) >= self._most:
+        while chunk := list(islice(values, self._most - len(self._in_memory))):
+            self._in_memory += chunk
+            if len(self._in_memory) >= self._most:
                 self._write()
 
     def __len__(self) -> int:
-        return len(self._pieces) + len(self._held)
+        return len(self._pieces) + len(self._in_memory)
 
     def view(self) -> Values:
         """All values, for reduce. After this, no more can be added."""
-        return _for_user(self._pieces.file, [self.finish()])
+        return _new_user_list(self._pieces.file, [self.finish()])
 
-    def finish(self) -> _Stretch:
+    def finish(self) -> _FileRange:
         """Write the rest, and return all values."""
         self._write()
-        return _Stretch(self._pieces)
+        return _FileRange(self._pieces)
 
     def _write(self) -> None:
-        if self._held:
-            count = self._pieces.add(self._held, self._pinned)
+        if self._in_memory:
+            count = self._pieces.add(self._in_memory, self._pinned)
             self._most = min(VALUES_MAX, max(VALUES_AT_FIRST // 8, 2 * count))
-            self._held.clear()
+            self._in_memory.clear()
 
 
-class _Stretch:
+class _FileRange:
     """Some of the values in a file, given by a range of their positions."""
 
     __slots__ = ("pieces", "range")
 
-    def __init__(self, pieces: _Pieces, of: range | None = None) -> None:
+    def __init__(self, pieces: _PieceList, source: range | None = None) -> None:
         self.pieces = pieces
-        self.range = range(len(pieces)) if of is None else of
+        self.range = range(len(pieces)) if source is None else source
 
     def __len__(self) -> int:
         return len(self.range)
 
-    def __getitem__(self, cut: slice) -> _Stretch:
-        return _Stretch(self.pieces, self.range[cut])
+    def __getitem__(self, cut: slice) -> _FileRange:
+        return _FileRange(self.pieces, self.range[cut])
 
-    def one(self, at: int) -> Any:
+    def read_item(self, at: int) -> Any:
         piece, position, _ = self.pieces.find(self.range[at])
         return self.pieces.file.cache.read(piece, position)
 
-    def some(self, at: int, most: int, read: _Read) -> list[Any]:
+    def read_chunk(self, at: int, most: int, read: _Read) -> list[Any]:
         """A new list of the values from this one on that are in the same piece; at least one."""
         piece, first, length = self.pieces.find(self.range[at])
         step = self.range.step
@@ -186,7 +186,7 @@ class _Stretch:
         return len(self.range) * self.pieces.bytes // max(1, len(self.pieces))
 
 
-_Run = _Stretch | list[Any]
+_Run = _FileRange | list[Any]
 
 
 class Values:
@@ -221,26 +221,26 @@ class Values:
     def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
         """Yield the values from this one on, some at a time."""
         while at < len(self):
-            some = self._some(at, VALUES_MAX, read)
-            yield some
-            at += len(some)
+            chunk = self._chunk(at, VALUES_MAX, read)
+            yield chunk
+            at += len(chunk)
 
-    def _some(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
+    def _chunk(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
         run, at = self._find(at)
         if isinstance(run, list):
             return run[at : at + most]
-        return run.some(at, most, read or self._file.cache.read)
+        return run.read_chunk(at, most, read or self._file.cache.read)
 
-    def _some_before(self, at: int, most: int) -> list[Any]:
+    def _chunk_before(self, at: int, most: int) -> list[Any]:
         """Some values from this one on, backwards."""
         runs = self._cut(range(at, max(-1, at - most), -1))
-        return Values(self._file, runs)._some(0, most)
+        return Values(self._file, runs)._chunk(0, most)
 
     def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
         """Yield iterators over some values each. If the list is changed, the current one ends."""
         most = VALUES_MAX
         while 0 <= at < len(self):
-            values = self._some(at, most) if step > 0 else self._some_before(at, most)
+            values = self._chunk(at, most) if step > 0 else self._chunk_before(at, most)
             iterator, length = iter(values), len(values)
             self._readers[id(values)] = values, iterator
             try:
@@ -265,21 +265,21 @@ class Values:
     def __getitem__(self, index: Any) -> Any:
         if not isinstance(index, slice):
             run, at = self._find(self._position(index, "list index out of range"))
-            return run[at] if isinstance(run, list) else run.one(at)
+            return run[at] if isinstance(run, list) else run.read_item(at)
         runs = self._cut(range(len(self))[index])
-        if sum(run.bytes for run in runs if isinstance(run, _Stretch)) > PIECE_BYTES_MAX:
-            return _for_user(self._file, runs)
+        if sum(run.bytes for run in runs if isinstance(run, _FileRange)) > PIECE_BYTES_MAX:
+            return _new_user_list(self._file, runs)
         return [*Values(self._file, runs)]
 
-    def _position(self, index: SupportsIndex, what: str) -> int:
+    def _position(self, index: SupportsIndex, message: str) -> int:
         try:
             return range(len(self))[index]
         except IndexError:
-            raise IndexError(what) from None
+            raise IndexError(message) from None
 
     def _cut(self, wanted: range) -> list[_Run]:
         """Runs with the values at these positions."""
-        found: list[_Run] = []
+        runs: list[_Run] = []
         ends = [0, *self._ends]
         numbers = range(len(self._runs))
         sign = 1 if wanted.step > 0 else -1
@@ -292,48 +292,48 @@ class Values:
             if begin < end:
                 inside = wanted[begin:end]
                 start, stop = inside.start - ends[number], inside.stop - ends[number]
-                found.append(run[start : stop if stop >= 0 else None : inside.step])
-        return found
+                runs.append(run[start : stop if stop >= 0 else None : inside.step])
+        return runs
 
     def __contains__(self, value: object) -> bool:
-        return any(value in some for some in self._lists())
+        return any(value in chunk for chunk in self._lists())
 
     def index(
         self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize, /
     ) -> int:
         first, last, _ = slice(start, stop).indices(len(self))
-        for some in self._lists(first):
+        for chunk in self._lists(first):
             if first >= last:
                 break
             with suppress(ValueError):
-                return first + some.index(value, 0, last - first)
-            first += len(some)
+                return first + chunk.index(value, 0, last - first)
+            first += len(chunk)
         raise ValueError(f"{shown(value)} is not in list")
 
     def count(self, value: Any, /) -> int:
-        return sum(some.count(value) for some in self._lists())
+        return sum(chunk.count(value) for chunk in self._lists())
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, list):
             return NotImplemented
-        return len(self) == len(other) and bool(self._compared(operator.eq, other))
+        return len(self) == len(other) and bool(self._compare(operator.eq, other))
 
     def __ne__(self, other: object) -> bool:
         return NotImplemented if not isinstance(other, list) else not self == other
 
     def __lt__(self, other: list[Any]) -> bool:
-        return self._compared(operator.lt, other)  # type: ignore[no-any-return]
+        return self._compare(operator.lt, other)  # type: ignore[no-any-return]
 
     def __le__(self, other: list[Any]) -> bool:
-        return self._compared(operator.le, other)  # type: ignore[no-any-return]
+        return self._compare(operator.le, other)  # type: ignore[no-any-return]
 
     def __gt__(self, other: list[Any]) -> bool:
-        return self._compared(operator.gt, other)  # type: ignore[no-any-return]
+        return self._compare(operator.gt, other)  # type: ignore[no-any-return]
 
     def __ge__(self, other: list[Any]) -> bool:
-        return self._compared(operator.ge, other)  # type: ignore[no-any-return]
+        return self._compare(operator.ge, other)  # type: ignore[no-any-return]
 
-    def _compared(self, compare: Callable[[Any, Any], Any], other: object) -> Any:
+    def _compare(self, compare: Callable[[Any, Any], Any], other: object) -> Any:
         if not isinstance(other, list):
             return NotImplemented
         for mine, theirs in zip(self, other, strict=False):
@@ -361,12 +361,15 @@ class Values:
 
     __copy__ = copy
 
-    def _joined(self, *lists: Any) -> Values:
-        runs = [of._cut(range(len(of))) if isinstance(of, Values) else [of[:]] for of in lists]
-        return _for_user(self._file, [*chain.from_iterable(runs)])
+    def _concatenate(self, *lists: Any) -> Values:
+        runs = [
+            source._cut(range(len(source))) if isinstance(source, Values) else [source[:]]
+            for source in lists
+        ]
+        return _new_user_list(self._file, [*chain.from_iterable(runs)])
 
     def __add__(self, other: Any) -> Any:
-        return self._joined(self, other) if isinstance(other, list) else NotImplemented
+        return self._concatenate(self, other) if isinstance(other, list) else NotImplemented
 
     def __radd__(self, other: Any) -> Any:
         if not isinstance(other, list):
@@ -374,14 +377,14 @@ class Values:
         if _is_in_place(sys._getframe(1)):
             other.extend(self)
             return other
-        return self._joined(other, self)
+        return self._concatenate(other, self)
 
     def __mul__(self, times: SupportsIndex) -> Any:
-        return self._joined(*[self] * operator.index(times))
+        return self._concatenate(*[self] * operator.index(times))
 
     __rmul__ = __mul__
 
-    def _put(self, start: int, stop: int, values: list[Any]) -> None:
+    def _replace(self, start: int, stop: int, values: list[Any]) -> None:
         """``self[start:stop] = values``"""
         number = bisect_right(self._ends, start)
         if number < len(self._runs) and stop <= self._ends[number]:
@@ -393,9 +396,9 @@ class Values:
         rest = self._cut(range(stop, len(self)))
         self._set([*self._cut(range(start)), values, *rest])
         if len(self._runs) > RUNS_MAX:
-            self._hold()
+            self._load_all()
 
-    def _hold(self) -> None:
+    def _load_all(self) -> None:
         """Load all values into memory."""
         try:
             self._set([[*self]])
@@ -409,43 +412,43 @@ class Values:
     def __setitem__(self, index: Any, value: Any) -> None:
         if not isinstance(index, slice):
             at = self._position(index, "list assignment index out of range")
-            self._put(at, at + 1, [value])
+            self._replace(at, at + 1, [value])
             return
         start, stop, step = index.indices(len(self))
         if step == 1:
-            self._put(start, max(start, stop), [*value])
+            self._replace(start, max(start, stop), [*value])
             return
-        self._hold()
-        self._held[index] = value
+        self._load_all()
+        self._in_memory[index] = value
         self._changed()
 
     def __delitem__(self, index: Any) -> None:
         if not isinstance(index, slice):
             at = self._position(index, "list assignment index out of range")
-            self._put(at, at + 1, [])
+            self._replace(at, at + 1, [])
             return
         start, stop, step = index.indices(len(self))
         if step == 1:
-            self._put(start, max(start, stop), [])
+            self._replace(start, max(start, stop), [])
             return
-        self._hold()
-        del self._held[index]
+        self._load_all()
+        del self._in_memory[index]
         self._set(self._runs)
 
     @property
-    def _held(self) -> list[Any]:
+    def _in_memory(self) -> list[Any]:
         """All values, if they are in memory."""
-        held: Any = self._runs[0] if self._runs else []
-        return held  # type: ignore[no-any-return]
+        values: Any = self._runs[0] if self._runs else []
+        return values  # type: ignore[no-any-return]
 
     def insert(self, index: SupportsIndex, value: Any, /) -> None:
         at = slice(index, None).indices(len(self))[0]
-        self._put(at, at, [value])
+        self._replace(at, at, [value])
 
     def pop(self, index: SupportsIndex = -1, /) -> Any:
         at = self._position(index, "pop index out of range" if self else "pop from empty list")
         value = self[at]
-        self._put(at, at + 1, [])
+        self._replace(at, at + 1, [])
         return value
 
     def remove(self, value: Any, /) -> None:
@@ -453,7 +456,7 @@ class Values:
             at = self.index(value)
         except ValueError:
             raise ValueError("list.remove(x): x not in list") from None
-        self._put(at, at + 1, [])
+        self._replace(at, at + 1, [])
 
     def clear(self) -> None:
         self._set([])
@@ -466,28 +469,28 @@ class Values:
 
     def extend(self, values: Iterable[Any], /) -> None:
         values = iter(self[:] if values is self else values)
-        while some := [*islice(values, VALUES_MAX)]:
+        while chunk := [*islice(values, VALUES_MAX)]:
             last = self._runs[-1] if self._runs else None
             if not isinstance(last, list):
-                self._set([*self._runs, some])
+                self._set([*self._runs, chunk])
                 continue
-            last += some
-            self._ends[-1] += len(some)
+            last += chunk
+            self._ends[-1] += len(chunk)
             self._changed()
-            if len(last) % VALUES_MAX < len(some):
+            if len(last) % VALUES_MAX < len(chunk):
                 self._write_last()
 
     def _write_last(self) -> None:
         """Write the last run, which was added, to disk if it can be pickled."""
         *runs, added = self._runs
         assert isinstance(added, list)
-        pieces, first = _Pieces(file := self._file.of_this_process()), 0
-        if runs and isinstance(before := runs[-1], _Stretch) and before.grows_in(file):
+        pieces, first = _PieceList(file := self._file.of_this_process()), 0
+        if runs and isinstance(before := runs[-1], _FileRange) and before.grows_in(file):
             runs.pop()
             pieces, first = before.pieces, before.range.start
         with suppress(Exception):  # a class can raise anything here: the run stays in memory
             pieces.add(added, set(map(id, added)))
-            self._set([*runs, _Stretch(pieces, range(first, len(pieces)))])
+            self._set([*runs, _FileRange(pieces, range(first, len(pieces)))])
 
     def __iadd__(self, other: Iterable[Any]) -> Any:  # type: ignore[misc]
         self.extend(other)
@@ -520,22 +523,26 @@ class Values:
         """
         cache, file = self._file.cache, self._file.sibling()
         pinned = cache.flush()
-        pinned.update((id(one), one) for run in self._runs if isinstance(run, list) for one in run)
+        pinned.update(
+            (id(item), item) for run in self._runs if isinstance(run, list) for item in run
+        )
         runs: list[Values] = []
         part: list[Any] = []
-        most = self._sorted_at_a_time()
-        for some in chain(self._lists(read=cache.peek), [None]):
-            if some is not None:
-                part += some
-            if len(part) >= most or (some is None and part):
-                runs.append(_stored(file, sort(part), pinned))
+        most = self._sort_batch_size()
+        for chunk in chain(self._lists(read=cache.peek), [None]):
+            if chunk is not None:
+                part += chunk
+            if len(part) >= most or (chunk is None and part):
+                runs.append(_write_list(file, sort(part), pinned))
                 part = []
         key = merged_by()
         while len(runs) > 1:
             file = file.sibling()  # the previous one is deleted with its last reader
             parts = [chain.from_iterable(run._lists(read=cache.peek)) for run in runs]
             runs = [
-                _stored(file, merge(*parts[at : at + FAN_IN], key=key, reverse=descending), pinned)
+                _write_list(
+                    file, merge(*parts[at : at + FAN_IN], key=key, reverse=descending), pinned
+                )
                 for at in range(0, len(parts), FAN_IN)
             ]
         ordered = runs[0] if runs else Values(file, [])
@@ -545,10 +552,10 @@ class Values:
         self._set(ordered._runs)
 
     def _versions(self) -> set[Version]:
-        return {run.pieces.version for run in self._runs if isinstance(run, _Stretch)}
+        return {run.pieces.version for run in self._runs if isinstance(run, _FileRange)}
 
-    def _sorted_at_a_time(self) -> int:
-        size = sum(run.bytes for run in self._runs if isinstance(run, _Stretch))
+    def _sort_batch_size(self) -> int:
+        size = sum(run.bytes for run in self._runs if isinstance(run, _FileRange))
         return max(1, min(SORTED_VALUES, SORTED_BYTES * len(self) // max(1, size)))
 
 
@@ -556,29 +563,29 @@ class ListValues(Values, list[Any]):
     """Values that C code accepts as a list, too."""
 
     __str__ = Values.__repr__
-    _guards = 0
+    _placeholders = 0
 
     def _changed(self) -> None:
         super()._changed()
         length = len(self)
-        self._file.cache.references_left -= length - self._guards
-        self._guards = length
+        self._file.cache.references_left -= length - self._placeholders
+        self._placeholders = length
         list.__delitem__(self, slice(length, None))
-        list.extend(self, repeat(_GUARD, length - list.__len__(self)))
+        list.extend(self, repeat(_PLACEHOLDER, length - list.__len__(self)))
 
     def __del__(self) -> None:
-        self._file.cache.references_left += self._guards
+        self._file.cache.references_left += self._placeholders
 
 
 MutableSequence.register(Values)
 
 
-def _for_user(file: ValueFile, runs: list[_Run]) -> Values:
+def _new_user_list(file: ValueFile, runs: list[_Run]) -> Values:
     fits = sum(map(len, runs)) <= file.cache.references_left
     return (ListValues if fits else Values)(file, runs)
 
 
-def _stored(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> Values:
+def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> Values:
     stored = StoredValues(file, pinned)
     stored.extend(values)
     return Values(file, [stored.finish()])
@@ -606,7 +613,7 @@ _REFUSED = (
     *("add", "radd", "sub", "rsub", "mul", "rmul", "truediv", "rtruediv", "int", "float"),
     *("str", "repr", "format", "reduce_ex"),
 )
-_GUARD = type(
+_PLACEHOLDER = type(
     "value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED}
 )()
 """The item of a list whose values are on disk."""

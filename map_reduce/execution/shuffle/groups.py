@@ -49,7 +49,7 @@ class Groups(dict[Any, list[Any]]):
             values = values[done if counts is None else sum(counts[:done]) :]
             keys, counts = keys[done:], counts and counts[done:]
         if are_plain(keys) and self.keys().isdisjoint(keys):
-            taken = dict(zip(keys, _each(counts, values), strict=True))
+            taken = dict(zip(keys, _split_values(counts, values), strict=True))
             if len(taken) == len(keys):  # no key occurs twice, so no look-up is needed
                 self.update(taken)
                 return
@@ -57,11 +57,11 @@ class Groups(dict[Any, list[Any]]):
             for key, value in zip(keys, values, strict=True):
                 self[key].append(value)
             return
-        for key, some in zip(keys, _each(counts, values), strict=True):
-            self[key].extend(some)
+        for key, key_values in zip(keys, _split_values(counts, values), strict=True):
+            self[key].extend(key_values)
 
 
-def _each(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
+def _split_values(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
     """A new list of values for each key."""
     if counts is None:
         return [[value] for value in values]

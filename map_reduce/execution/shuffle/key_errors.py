@@ -26,8 +26,8 @@ class KeyMethod(NamedTuple):
 
     def __str__(self) -> str:
         kind = type(self.keys[0]).__qualname__
-        told = " and ".join(map(shown, self.keys))
-        return f"in {kind}.{self.name}, of keys of type {kind}: {told}"
+        keys_text = " and ".join(map(shown, self.keys))
+        return f"in {kind}.{self.name}, of keys of type {kind}: {keys_text}"
 
 
 class KeyFault(Stopped):
@@ -36,19 +36,23 @@ class KeyFault(Stopped):
     is_about_the_job = False
 
     def __init__(
-        self, kind: type[MapReduceError], error: BaseException, method: KeyMethod, whence: str = ""
+        self,
+        kind: type[MapReduceError],
+        error: BaseException,
+        method: KeyMethod,
+        origins_text: str = "",
     ) -> None:
-        self._given = kind, error, method
-        where = f"{method}{'; ' if whence else ''}{whence}"
+        self._arguments = kind, error, method
+        where = f"{method}{'; ' if origins_text else ''}{origins_text}"
         super().__init__(kind, where, original=error)
 
     @property
     def keys(self) -> tuple[Any, ...]:
-        return self._given[2].keys
+        return self._arguments[2].keys
 
-    def told_from(self, whence: str) -> KeyFault:
+    def told_from(self, origins_text: str) -> KeyFault:
         """The same error, with the origin of the keys."""
-        return KeyFault(*self._given, whence)
+        return KeyFault(*self._arguments, origins_text)
 
 
 def method_of(error: BaseException) -> KeyMethod | None:
@@ -59,12 +63,12 @@ def method_of(error: BaseException) -> KeyMethod | None:
             continue
         if code.co_name not in _METHODS or not code.co_argcount:
             return None
-        given = (frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount])
-        return KeyMethod(code.co_name, tuple(given))
+        arguments = (frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount])
+        return KeyMethod(code.co_name, tuple(arguments))
     return None
 
 
 def fault_of(error: BaseException, kind: type[MapReduceError]) -> KeyFault | None:
-    """Turn the error into a KeyFault. Returns None if no method of a key raised it."""
+    """Turn the error into a KeyMethodFailure. Returns None if no method of a key raised it."""
     method = method_of(error)
     return None if method is None else KeyFault(kind, error, method)

@@ -17,7 +17,7 @@ which is enough for str, bytes and everything built from them. These problems re
     other class, e.g. __hash__ by     cannot be seen from outside      the sums of hashes differ
     hash((self.name, None))                                            (``reduce/hash_check.py``)
 
-:func:`form_of` does this: it returns the key itself, or a *stand-in*, an object that replaces it.
+:func:`canonical_form` does this: it returns the key itself, or a *stand-in*, an object that replaces it.
 Two keys are the same exactly if their forms are equal, and a form's hash is the same in every
 process. A stand-in has the hash that the real object *would* have, so a stand-in inside a tuple
 does not change the tuple's hash.
@@ -104,7 +104,7 @@ def form_of(key: Any) -> Any:
     kind = type(key)
     if kind in PLAIN:
         return key
-    return _rule_of(kind)(key)  # type: ignore[arg-type]  # types are hashable
+    return _choose_rule(kind)(key)  # type: ignore[arg-type]  # types are hashable
 
 
 def are_plain(keys: Collection[Any]) -> bool:
@@ -142,7 +142,7 @@ def is_of_plain_keys(fingerprint: int) -> bool:
 
 
 def partitions_of(hashes: Iterable[int], partitions: int, level: int = 0) -> list[int]:
-    """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hashes_of`.
+    """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hash_keys`.
 
     ``level``: how often the keys were divided before, 0 … ``len(PRIMES)`` - 1.
     """
@@ -151,22 +151,22 @@ def partitions_of(hashes: Iterable[int], partitions: int, level: int = 0) -> lis
 
 
 @lru_cache(maxsize=1024)
-def _rule_of(kind: type) -> _Rule:
+def _choose_rule(kind: type) -> _Rule:
     """The function that gives the form of a type's keys. Decided once for each type."""
     if kind in _CONSTANTS:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
     if issubclass(kind, type):
         return lambda key: StandIn(key, hash((key.__module__, key.__qualname__)))
-    made_by: Any = kind.__hash__
-    if made_by is tuple.__hash__:
+    hash_method: Any = kind.__hash__
+    if hash_method is tuple.__hash__:
         return _form_of_tuple
-    if made_by is frozenset.__hash__:
+    if hash_method is frozenset.__hash__:
         return _form_of_frozenset
-    if made_by is range.__hash__:
+    if hash_method is range.__hash__:
         return _form_of_range
-    if made_by is object.__hash__:
-        return _form_of_single
+    if hash_method is object.__hash__:
+        return _form_of_singleton
     if hasattr(kind, "__dataclass_fields__"):
         return _dataclass_rule(kind)
     return _form_of_other
@@ -191,7 +191,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
     # items before. Without recursion, since keys can be nested too deeply for that.
     levels: list[tuple[tuple[Any, ...], Iterator[Any], list[Any]]] = [(key, iter(key), [])]
     while True:
-        whole, parts, forms = levels[-1]
+        original, parts, forms = levels[-1]
         for part in parts:
             if type(part) is tuple:
                 levels.append((part, iter(part), []))
@@ -199,7 +199,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
             forms.append(form_of(part))
         else:
             levels.pop()
-            form = whole if all(map(is_, forms, whole)) else tuple(forms)
+            form = original if all(map(is_, forms, original)) else tuple(forms)
             if not levels:
                 return form
             levels[-1][2].append(form)
@@ -217,16 +217,16 @@ def _form_of_range(key: range) -> Any:
     return StandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
 
 
-def _form_of_single(key: Any) -> Any:
+def _form_of_singleton(key: Any) -> Any:
     """Return a stand-in for an object that each process has once, such as a ``ZoneInfo``."""
     if (token := token_of(key)) is not None:
         return StandIn(token, hash(token))
     try:
         pickled = pickle.dumps(key)
-        is_single = pickle.loads(pickled) is key
+        is_singleton = pickle.loads(pickled) is key
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
-        is_single = False
-    if is_single:
+        is_singleton = False
+    if is_singleton:
         return StandIn(pickled, hash(pickled))
     kind: Any = type(key)
     advice = "use a str, a number or a tuple as key"

@@ -88,46 +88,48 @@ class MemoryGauge:
     ) -> None:
         self._measure = measure or measure_of_process()
         self._is_short = is_short or machine_is_short
-        self._looks = 0
-        self._held_bytes = 0
-        self._step = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
+        self._checks = 0
+        self._unmeasured_bytes = 0
+        self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
         self.bound_bytes = bound_bytes
-        self._taken = self._seen = self._least = self._bound = -1  # not measured yet
+        self._baseline_bytes = self._latest_bytes = self._spill_bytes_min = (
+            self._spill_bytes
+        ) = -1  # not measured yet
         self._share = 1.0 / max(1, bound_bytes)
 
     def is_over(self) -> bool:
-        self._seen = taken = self._measure()
-        self._held_bytes = 0
-        if self._taken < 0:
-            self._begin_at(taken)
-        if taken > self._bound:
+        self._latest_bytes = used_bytes = self._measure()
+        self._unmeasured_bytes = 0
+        if self._baseline_bytes < 0:
+            self._begin_at(used_bytes)
+        if used_bytes > self._spill_bytes:
             return True
-        self._looks += 1
-        if self._looks % LOOKS_PER_LOOK_AT_MACHINE:
+        self._checks += 1
+        if self._checks % LOOKS_PER_LOOK_AT_MACHINE:
             return False
-        return taken > self._least and self._is_short()
+        return used_bytes > self._spill_bytes_min and self._is_short()
 
     def is_filled(self, pickled_bytes: int) -> bool:
-        self._held_bytes += pickled_bytes
-        return self._held_bytes * GROWTH_IN_MEMORY > self._step // 4 and self.is_over()
+        self._unmeasured_bytes += pickled_bytes
+        return self._unmeasured_bytes * GROWTH_IN_MEMORY > self._step_bytes // 4 and self.is_over()
 
     def is_eased(self) -> bool:
         give_back()
-        self._taken = self._seen = self._measure()
-        return self._taken <= self._bound - self._step
+        self._baseline_bytes = self._latest_bytes = self._measure()
+        return self._baseline_bytes <= self._spill_bytes - self._step_bytes
 
     def relieved(self) -> None:
         give_back()
         self._begin_at(self._measure())
 
-    def _begin_at(self, taken: int) -> None:
-        self._taken = self._seen = taken
-        self._least = taken + self._step
-        self._bound = max(self.bound_bytes, self._least)
+    def _begin_at(self, used_bytes: int) -> None:
+        self._baseline_bytes = self._latest_bytes = used_bytes
+        self._spill_bytes_min = used_bytes + self._step_bytes
+        self._spill_bytes = max(self.bound_bytes, self._spill_bytes_min)
 
     def grown(self) -> float:
-        before, self._taken = self._taken, self._seen
-        return (self._taken - before) * self._share
+        before, self._baseline_bytes = self._baseline_bytes, self._latest_bytes
+        return (self._baseline_bytes - before) * self._share
 
 
 class Unbounded:
@@ -207,7 +209,7 @@ def measure_of_process() -> Callable[[], int]:
 
 
 @functools.cache
-def _trim() -> Callable[[int], int] | None:
+def _load_malloc_trim() -> Callable[[int], int] | None:
     """The function ``malloc_trim`` of glibc, or None."""
     import ctypes  # late: few attempts need it
 
@@ -219,6 +221,6 @@ def _trim() -> Callable[[int], int] | None:
 
 def give_back() -> None:
     """Return freed memory to the system, also from the middle of the heap."""
-    trim = _trim()
+    trim = _load_malloc_trim()
     if trim is not None:
         trim(0)

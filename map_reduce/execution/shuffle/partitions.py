@@ -44,73 +44,80 @@ def written(
         ranges: the ranges that decide a key's partition; None: its hash decides.
 
     Raises:
-        Stopped: a key or a value does not pickle, or two keys have no order.
+        UserCodeFailure: a key or a value does not pickle, or two keys have no order.
     """
     keys: list[list[Any]]
-    held: list[list[Any]]
-    held_of_all: Iterable[Any] = groups.values()
+    payloads: list[list[Any]]
+    all_payloads: Iterable[Any] = groups.values()
     if listed and sum(map(len, groups.values())) == len(groups):
         # One value each: take them out in the order in which their lists were made, which is their
         # order in memory. Taking them by partition would be slower.
-        held_of_all, listed = chain.from_iterable(groups.values()), False
+        all_payloads, listed = chain.from_iterable(groups.values()), False
         if ranges is not None:
-            groups = dict(zip(groups, held_of_all, strict=True))
+            groups = dict(zip(groups, all_payloads, strict=True))
     if ranges is not None:
         keys = ranges.stretches(groups)
-        held = []
+        payloads = []
     else:
         keys = [[] for _ in range(partitions)]
-        held = [[] for _ in range(partitions)]
-        _deal_out(list(groups), list(held_of_all), plain, level, keys, held)
+        payloads = [[] for _ in range(partitions)]
+        _distribute(list(groups), list(all_payloads), plain, level, keys, payloads)
     for partition in range(len(keys)):
         if not keys[partition]:
             continue
-        pieces = _pieces if listed else _single
-        of_keys = held[partition] if held else list(map(groups.__getitem__, keys[partition]))
-        for piece in pieces(keys[partition], of_keys):
-            yield partition, _encoded(partition, *piece), len(piece[2])
+        pieces = _cut_groups if listed else _cut_pairs
+        key_payloads = (
+            payloads[partition] if payloads else list(map(groups.__getitem__, keys[partition]))
+        )
+        for piece in pieces(keys[partition], key_payloads):
+            yield partition, _encode_piece(partition, *piece), len(piece[2])
         keys[partition] = []
-        if held:
-            held[partition] = []
+        if payloads:
+            payloads[partition] = []
 
 
-def _deal_out(
+def _distribute(
     keys: list[Any],
-    held: list[Any],
+    payloads: list[Any],
     plain: bool,
     level: int,
-    hands_of_keys: list[list[Any]],
-    hands_of_held: list[list[Any]],
+    keys_by_partition: list[list[Any]],
+    payloads_by_partition: list[list[Any]],
 ) -> None:
-    """Divide keys and values by partition. The arguments are those of :func:`written`."""
+    """Divide keys and values by partition. The arguments are those of :func:`encode_groups`."""
     if compiled is not None and plain:
-        done = compiled.deal_out(keys, held, PRIMES[level], hands_of_keys, hands_of_held)
+        done = compiled.deal_out(
+            keys, payloads, PRIMES[level], keys_by_partition, payloads_by_partition
+        )
         if done is None:
             return
-        keys, held = keys[done:], held[done:]
-    homes = partitions_of(hashes_of(keys, plain), len(hands_of_keys), level)
-    add_key, add_held = [[hand.append for hand in some] for some in (hands_of_keys, hands_of_held)]
-    for home, key, values in zip(homes, keys, held, strict=True):
-        add_key[home](key)
-        add_held[home](values)
+        keys, payloads = keys[done:], payloads[done:]
+    targets = partitions_of(hashes_of(keys, plain), len(keys_by_partition), level)
+    add_key, add_payload = [
+        [bucket.append for bucket in subset]
+        for subset in (keys_by_partition, payloads_by_partition)
+    ]
+    for partition, key, values in zip(targets, keys, payloads, strict=True):
+        add_key[partition](key)
+        add_payload[partition](values)
 
 
 def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`written`, for ungrouped pairs: a key is in a segment once for each value."""
+    """Like :func:`encode_groups`, for ungrouped pairs: a key is in a segment once for each value."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
-    _deal_out(pairs.keys, pairs.values, True, 0, keys, values)
+    _distribute(pairs.keys, pairs.values, True, 0, keys, values)
     pairs.clear()
     for partition in range(partitions):
-        yield from encoded_pieces(partition, _single(keys[partition], values[partition]))
+        yield from encoded_pieces(partition, _cut_pairs(keys[partition], values[partition]))
         keys[partition] = values[partition] = []
 
 
 def written_in_order(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`written`, for sorted pairs. They are not grouped: their reader sorts them again."""
+    """Like :func:`encode_groups`, for sorted pairs. They are not grouped: their reader sorts them again."""
     cuts = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(cuts)):
-        pieces = _single(pairs.keys[first:last], pairs.values[first:last])
+        pieces = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
         yield from encoded_pieces(partition, pieces)
 
 
@@ -119,117 +126,119 @@ def encoded_in_order(
 ) -> Iterator[tuple[int, bytes]]:
     """Yield segments of sorted keys and values, each with the partition."""
     for keys, values in chunks:
-        for some, _, of_some in _single(keys, values):
-            yield partition, _encoded(partition, *grouped(some), of_some)
+        for subset, _, subset_values in _cut_pairs(keys, values):
+            yield partition, _encode_piece(partition, *grouped(subset), subset_values)
 
 
 _Piece = tuple[list[Any], list[int], list[Any]]
 """Keys, the number of values of each, and all these values."""
 
 
-def _single(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
+def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
     """Pieces of pairs: each key has one value."""
     first = 0
     while first < len(keys):
-        most = min(at_a_time(values, first, VALUES_MAX), at_a_time(keys, first, VALUES_MAX))
-        whole = most == len(keys)
-        cut = slice(first, first + most)
-        yield keys if whole else keys[cut], [1] * most, values if whole else values[cut]
-        first += most
+        values_max = min(at_a_time(values, first, VALUES_MAX), at_a_time(keys, first, VALUES_MAX))
+        is_whole = values_max == len(keys)
+        cut = slice(first, first + values_max)
+        yield keys if is_whole else keys[cut], [1] * values_max, values if is_whole else values[cut]
+        first += values_max
 
 
-def _pieces(keys: list[Any], held: list[list[Any]]) -> Iterator[_Piece]:
-    counts = list(map(len, held))
+def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
+    counts = list(map(len, payloads))
     ends = list(accumulate(counts))
     first = 0
     while first < len(keys):
         before = ends[first - 1] if first else 0
         last = max(first + 1, bisect_right(ends, before + VALUES_MAX, first))
-        some = held[first:last]
-        values = some[0] if len(some) == 1 else _joined(some)
-        most = at_a_time(values, 0, VALUES_MAX)
-        most_keys = at_a_time(keys, first, last - first)
-        if most_keys < last - first:
-            most = min(most, most_keys)
-        if len(values) <= most:
-            whole = first == 0 and last == len(keys)
+        subset = payloads[first:last]
+        values = subset[0] if len(subset) == 1 else _concatenate(subset)
+        values_max = at_a_time(values, 0, VALUES_MAX)
+        keys_max = at_a_time(keys, first, last - first)
+        if keys_max < last - first:
+            values_max = min(values_max, keys_max)
+        if len(values) <= values_max:
+            is_whole = first == 0 and last == len(keys)
             cut = slice(first, last)
             yield (
-                keys if whole else keys[cut],
-                counts if whole else counts[cut],
+                keys if is_whole else keys[cut],
+                counts if is_whole else counts[cut],
                 values,
             )
         else:
-            yield from _cut(keys[first:last], counts[first:last], values, most)
+            yield from _cut_by_values(keys[first:last], counts[first:last], values, values_max)
         first = last
 
 
 def pieces_of(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Piece]:
     """Pieces of groups whose values are already in one list."""
-    most = at_a_time(values, 0, VALUES_MAX)
-    most_keys = at_a_time(keys, 0, len(keys))
-    if most_keys < len(keys):
-        most = min(most, most_keys)
-    if len(values) <= most:
+    values_max = at_a_time(values, 0, VALUES_MAX)
+    keys_max = at_a_time(keys, 0, len(keys))
+    if keys_max < len(keys):
+        values_max = min(values_max, keys_max)
+    if len(values) <= values_max:
         yield keys, counts, values
     else:
-        yield from _cut(keys, counts, values, most)
+        yield from _cut_by_values(keys, counts, values, values_max)
 
 
 def encoded_pieces(partition: int, pieces: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
-    """Encode pieces as segments, as :func:`written` does."""
+    """Encode pieces as segments, as :func:`encode_groups` does."""
     for piece in pieces:
-        yield partition, _encoded(partition, *piece), len(piece[2])
+        yield partition, _encode_piece(partition, *piece), len(piece[2])
 
 
-def _joined(lists: list[list[Any]]) -> list[Any]:
+def _concatenate(lists: list[list[Any]]) -> list[Any]:
     joined = None if compiled is None else compiled.joined(lists)
     return list(chain.from_iterable(lists)) if joined is None else joined
 
 
-def _cut(keys: list[Any], counts: list[int], values: list[Any], most: int) -> Iterator[_Piece]:
-    """Pieces with at most ``most`` values each."""
+def _cut_by_values(
+    keys: list[Any], counts: list[int], values: list[Any], values_max: int
+) -> Iterator[_Piece]:
+    """Pieces with at most ``values_max`` values each."""
     ends = list(accumulate(counts))
     first, start = 0, 0
     while start < len(values):
-        end = min(len(values), start + most)
+        end = min(len(values), start + values_max)
         last = bisect_left(ends, end)  # the key of the last value
-        some = counts[first : last + 1]
-        some[0] = ends[first] - start
-        some[-1] -= ends[last] - end
-        yield keys[first : last + 1], some, values[start:end]
+        subset = counts[first : last + 1]
+        subset[0] = ends[first] - start
+        subset[-1] -= ends[last] - end
+        yield keys[first : last + 1], subset, values[start:end]
         first = last + (ends[last] == end)
         start = end
 
 
-def _encoded(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
+def _encode_piece(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
     try:
         return encoded(partition, keys, counts, values)
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
-        raise _unpicklable(keys, counts, values, error) from error
+        raise _explain_unpicklable(keys, counts, values, error) from error
 
 
-def _unpicklable(
+def _explain_unpicklable(
     keys: list[Any], counts: list[int], values: list[Any], error: Exception
 ) -> Stopped:
     rest = iter(values)
-    for key, its_count in zip(keys, counts, strict=True):
-        if why := pickles(key):
+    for key, count in zip(keys, counts, strict=True):
+        if reason := pickles(key):
             return Stopped(
                 BadKeyError,
                 f"from map, the key {shown(key)}",
-                told_of_unpicklable(key, "key", why),
+                told_of_unpicklable(key, "key", reason),
                 unpicklable=True,
             )
-        for _ in range(its_count):
+        for _ in range(count):
             value = next(rest)
-            if why := pickles(value):
+            if reason := pickles(value):
                 return Stopped(
                     BadPairError,
                     f"from map, the value {shown(value)} of key {shown(key)}",
-                    told_of_unpicklable(value, "value", why),
+                    told_of_unpicklable(value, "value", reason),
                     unpicklable=True,
                 )
     return Stopped(BadPairError, "from map", f"its output cannot be pickled: {error}")

@@ -18,7 +18,7 @@ from map_reduce.util.ordering import PLAIN, IncomparableError, Key, by_rank, in_
 class Indexed(Protocol):
     """Something with a length and an index."""
 
-    def __getitem__(self, at: int, /) -> Any: ...
+    def __getitem__(self, index: int, /) -> Any: ...
 
     def __len__(self) -> int: ...
 
@@ -52,7 +52,7 @@ class RangePartitioner:
         """Sort keys and divide them by partition.
 
         Raises:
-            Stopped: two keys have no order.
+            UserCodeFailure: two keys have no order.
         """
         ordered = sorted_keys(keys)
         return [ordered[first:last] for first, last in pairwise(self.cuts(ordered))]
@@ -61,15 +61,15 @@ class RangePartitioner:
         """The positions in sorted keys where each partition begins, and where the last one ends.
 
         Raises:
-            Stopped: a key and a bound have no order.
+            UserCodeFailure: a key and a bound have no order.
         """
 
         def ends(ranked: Key | None) -> list[int]:
-            found = [0]
+            positions = [0]
             for bound in self._bounds:
                 rank = bound if ranked is None else ranked(bound)
-                found.append(bisect_left(ordered, rank, found[-1], key=ranked))
-            return [*found, len(ordered)]
+                positions.append(bisect_left(ordered, rank, positions[-1], key=ranked))
+            return [*positions, len(ordered)]
 
         try:
             return by_rank(ends, ordered + self._bounds)
@@ -82,17 +82,17 @@ class RangePartitioner:
         kind = type(ordered[0])
         if any(type(bound) is not kind for bound in self._bounds):
             return None
-        found = [0]
+        positions = [0]
         for bound in self._bounds:
-            found.append(bisect_left(ordered, bound, found[-1]))
-        return [*found, len(ordered)]
+            positions.append(bisect_left(ordered, bound, positions[-1]))
+        return [*positions, len(ordered)]
 
 
 def sorted_keys(keys: Iterable[Any]) -> list[Any]:
     """Sort keys.
 
     Raises:
-        Stopped: two of them have no order.
+        UserCodeFailure: two of them have no order.
         Exception: whatever a class's own ``<`` raises.
     """
     try:
@@ -104,13 +104,13 @@ def sorted_keys(keys: Iterable[Any]) -> list[Any]:
 class Unsortable(Stopped):
     """Two keys have no order."""
 
-    def __init__(self, error: IncomparableError, whence: str = "") -> None:
+    def __init__(self, error: IncomparableError, origins_text: str = "") -> None:
         self.error = error
-        one, other = map(shown, error.values)
+        first, other = map(shown, error.values)
         super().__init__(
             BadKeyError,
-            f"in sorting by keys{': ' if whence else ''}{whence}",
-            f"the keys {one} and {other} cannot be sorted, which sort=True requires: "
+            f"in sorting by keys{': ' if origins_text else ''}{origins_text}",
+            f"the keys {first} and {other} cannot be sorted, which sort=True requires: "
             f"{error.reason}; return keys that can be compared, such as only strings, or tuples "
             "of the same types",
         )
@@ -119,9 +119,9 @@ class Unsortable(Stopped):
     def keys(self) -> tuple[Any, Any]:
         return self.error.values
 
-    def told_from(self, whence: str) -> Unsortable:
+    def told_from(self, origins_text: str) -> Unsortable:
         """The same error, with the origin of the keys."""
-        return Unsortable(self.error, whence)
+        return Unsortable(self.error, origins_text)
 
 
 def compare(key: Any) -> None:

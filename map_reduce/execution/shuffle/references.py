@@ -64,10 +64,10 @@ def objects_in_use(values: Iterable[Any]) -> Objects:
     """
     roots = externally_referenced(values)
     return {
-        id(found): found
+        id(item): item
         for level in _levels(roots)
-        for found in level
-        if not _is_immutable_container(type(found))  # type: ignore[arg-type]  # it is hashable
+        for item in level
+        if not _is_immutable_container(type(item))  # type: ignore[arg-type]  # it is hashable
     }
 
 
@@ -79,9 +79,9 @@ def externally_referenced(values: Iterable[Any]) -> list[Any]:
     shared.clear()
     counts = _reference_counts(candidates)
     return [
-        found
-        for found, count in zip(candidates, counts, strict=True)
-        if count - _OWN_REFERENCES > references[id(found)]
+        item
+        for item, count in zip(candidates, counts, strict=True)
+        if count - _OWN_REFERENCES > references[id(item)]
     ]
 
 
@@ -102,7 +102,7 @@ def positions_with(objects: Objects, values: list[Any]) -> list[int]:
 def has_repeated_objects(values: list[Any]) -> bool:
     """Return whether a mutable object occurs more than once in the values."""
     shared, references = _shared_objects(iter(values))
-    return can_change([found for key, found in shared.items() if references[key] > 1])
+    return can_change([item for key, item in shared.items() if references[key] > 1])
 
 
 def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
@@ -123,13 +123,13 @@ def _first_visits(
 ) -> list[Any]:
     """Count the references to shared objects, and return the objects that are new to the walk."""
     new = []
-    for found, count in zip(level, counts, strict=True):
+    for item, count in zip(level, counts, strict=True):
         if count > _OWN_REFERENCES + 1:
-            references[id(found)] += 1
-            if id(found) in shared:
+            references[id(item)] += 1
+            if id(item) in shared:
                 continue
-            shared[id(found)] = found
-        new.append(found)
+            shared[id(item)] = item
+        new.append(item)
     return new
 
 
@@ -140,7 +140,7 @@ def _contains(values: list[Any], objects: Objects) -> bool:
 def _levels(level: list[Any]) -> Iterator[list[Any]]:
     """Yield the objects, then those that they refer to, and so on. Each is yielded once."""
     seen: set[int] = set()
-    while new := {id(found): found for found in _without_constants(level) if id(found) not in seen}:
+    while new := {id(item): item for item in _without_constants(level) if id(item) not in seen}:
         seen.update(new)
         yield list(new.values())
         level = gc.get_referents(*new.values())

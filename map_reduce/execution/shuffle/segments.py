@@ -31,7 +31,7 @@ from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.util.native import compiled
 
 MAGIC, ADDED = b"MRs1", b"MRs+"
-"""The first bytes of a segment; see :func:`as_sums`."""
+"""The first bytes of a segment; see :func:`mark_as_sums`."""
 
 HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body

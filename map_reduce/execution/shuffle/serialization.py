@@ -43,7 +43,7 @@ PIECE_BYTES = 4 << 20
 """The approximate limit of a pickle. A reader needs only a few times this much memory."""
 
 _SAMPLES = 16
-_LOOKED_AT_MIN, _LOOKED_AT_SHARE = 1 << 10, 8
+_CHECKED_MIN, _CHECKED_SHARE = 1 << 10, 8
 
 
 def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes:
@@ -72,18 +72,20 @@ def at_a_time(values: list[Any], first: int, most: int, bytes_max: int = PIECE_B
     samples = min(_SAMPLES, 1 + count // 64)
     sample = values[first : first + count : -(-count // samples)]
     try:
-        each = len(dump_lists(sample, unread=True)) / len(sample)
+        bytes_per_value = len(dump_lists(sample, unread=True)) / len(sample)
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001  pickling all values will report it
         return count
-    return max(1, min(count, int(bytes_max / each)))
+    return max(1, min(count, int(bytes_max / bytes_per_value)))
 
 
 def load(
-    data: bytes | memoryview | BinaryIO, what: str, kind: type[MapReduceError] = FunctionError
+    data: bytes | memoryview | BinaryIO,
+    description: str,
+    kind: type[MapReduceError] = FunctionError,
 ) -> Any:
-    """Unpickle ``data``, or the next pickle in a file. ``what`` describes it in messages.
+    """Unpickle ``data``, or the next pickle in a file. ``description`` describes it in messages.
 
     Raises:
         kind: the data does not unpickle in this process.
@@ -92,25 +94,25 @@ def load(
         return pickle.loads(data) if isinstance(data, bytes | memoryview) else pickle.load(data)
     except ModuleNotFoundError as error:
         raise kind(
-            f"{what} cannot be unpickled: they need the module {error.name!r}, which is not "
+            f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
             "installed on this node; install it on every node, or, if it is your own module, "
             "import it at the top of the script, so that it is sent to the nodes"
         ) from error
     except (ImportError, AttributeError) as error:
         raise kind(
-            f"{what} cannot be unpickled: {error}; does this node have another version of that "
+            f"{description} cannot be unpickled: {error}; does this node have another version of that "
             "module than the machine that submitted the job?"
         ) from error
     except MemoryError:
         raise
     except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
-        raise kind(f"{what} cannot be unpickled: {type(error).__name__}: {error}") from error
+        raise kind(f"{description} cannot be unpickled: {type(error).__name__}: {error}") from error
 
 
-def told_of_unpicklable(value: Any, role: str, why: str) -> str:
+def told_of_unpicklable(value: Any, role: str, reason: str) -> str:
     """Explain that a key or value from map cannot be sent, and what to return instead."""
     return (
-        f"a {role} of type {type(value).__name__} cannot be sent to another process ({why}); "
+        f"a {role} of type {type(value).__name__} cannot be sent to another process ({reason}); "
         "return plain data instead, such as text, a number or a tuple"
     )
 
@@ -143,9 +145,9 @@ def _repeats_texts(values: list[Any]) -> bool:
     """
     if not values or type(values[0]) not in _TEXTS:
         return False
-    looked_at = max(min(len(values), _LOOKED_AT_MIN), len(values) // _LOOKED_AT_SHARE)
-    twice = looked_at - len(set(map(id, values[:looked_at])))
-    return twice / looked_at > 0.1 * looked_at / len(values)
+    checked = max(min(len(values), _CHECKED_MIN), len(values) // _CHECKED_SHARE)
+    repeats = checked - len(set(map(id, values[:checked])))
+    return repeats / checked > 0.1 * checked / len(values)
 
 
 def read_iterator(value: Any) -> Any:

@@ -39,7 +39,7 @@ class UselessSources(Exception):
         self.error = error
 
 
-class _Place(NamedTuple):
+class _SegmentLocation(NamedTuple):
     number: int
     header: Header
     body: int  # its offset in the file
@@ -52,7 +52,7 @@ class Sources:
         names: the names of the files, for messages.
 
     Raises:
-        UselessSources: a file does not consist of segments of ``partitions``, in order.
+        UnusableSources: a file does not consist of segments of ``partitions``, in order.
         OSError: a file cannot be read.
     """
 
@@ -61,93 +61,99 @@ class Sources:
     ) -> None:
         self._files = files
         self._names = names
-        self._places: dict[int, list[_Place]] = {partition: [] for partition in partitions}
-        with closing(_OpenOne()) as opened:
+        self._locations: dict[int, list[_SegmentLocation]] = {
+            partition: [] for partition in partitions
+        }
+        with closing(_OpenFileCache()) as opened:
             for number, source in enumerate(files):
                 try:
                     self._scan(number, source, opened)
                 except BlockCorruptError as error:
                     raise UselessSources([number], error) from error
 
-    def _scan(self, number: int, source: LocalSource, opened: _OpenOne) -> None:
+    def _scan(self, number: int, source: LocalSource, opened: _OpenFileCache) -> None:
         if not source.length_bytes:
             return
         name = self._names[number]
         position, end = source.offset, source.offset + source.length_bytes
         last = -1
-        file = opened.number_of(source.path)
+        file = opened.descriptor(source.path)
         while position < end:
             header = header_of(os.pread(file, min(HEADER.size, end - position), position), name)
             body = position + HEADER.size
             position = body + header.body_bytes
             if position > end:
                 raise BlockCorruptError(f"{name} ends within partition {header.partition}")
-            if header.partition < last or header.partition not in self._places:
+            if header.partition < last or header.partition not in self._locations:
                 raise BlockCorruptError(
                     f"{name} has partition {header.partition}, which is not asked of it here"
                 )
             last = header.partition
-            self._places[last].append(_Place(number, header, body))
+            self._locations[last].append(_SegmentLocation(number, header, body))
 
     @property
     def filled(self) -> int:
         """The number of partitions that have segments."""
-        return sum(map(bool, self._places.values()))
+        return sum(map(bool, self._locations.values()))
 
     def has(self, partition: int) -> bool:
-        return bool(self._places[partition])
+        return bool(self._locations[partition])
 
     def segments(self, partition: int) -> Iterator[tuple[Header, Segment, str]]:
         """Yield the segments of one partition in the order of splits, with the name of each source.
 
         Raises:
-            UselessSources: a segment does not match its checksum, or the ints of other segments
+            UnusableSources: a segment does not match its checksum, or the ints of other segments
                 were added up, and this one has other numbers.
             OSError: a file cannot be read.
         """
-        added = [place.number for place in self._places[partition] if place.header.added]
-        with closing(_OpenOne()) as opened:
-            for number, header, body in self._places[partition]:
+        added = [
+            location.number for location in self._locations[partition] if location.header.added
+        ]
+        with closing(_OpenFileCache()) as opened:
+            for number, header, body in self._locations[partition]:
                 name = self._names[number]
-                data = os.pread(opened.number_of(self._files[number].path), header.body_bytes, body)
+                data = os.pread(
+                    opened.descriptor(self._files[number].path), header.body_bytes, body
+                )
                 try:
                     segment = decoded(header, data, name)
                 except BlockCorruptError as error:
                     raise UselessSources([number], error) from error
                 if added and not header.added and not _INTS.issuperset(map(type, segment.values)):
-                    raise self._useless_sums(self._names[added[0]], name)
+                    raise self._unusable_sums(self._names[added[0]], name)
                 yield header, segment, name
 
-    def _useless_sums(self, added: str, others: str) -> UselessSources:
-        places = chain.from_iterable(self._places.values())
-        numbers = sorted({place.number for place in places if place.header.added})
-        why = (
+    def _unusable_sums(self, added: str, others: str) -> UselessSources:
+        locations = chain.from_iterable(self._locations.values())
+        numbers = sorted({location.number for location in locations if location.header.added})
+        reason = (
             f"the ints in {added} were added up early, which can change the last digits of the "
             f"result, because there are other numbers in {others}: the map tasks run again "
             "without early addition"
         )
-        return UselessSources(numbers[:USELESS_NAMED_MAX], ClusterError(why))
+        return UselessSources(numbers[:USELESS_NAMED_MAX], ClusterError(reason))
 
 
-class _OpenOne:
+class _OpenFileCache:
     """Keeps the last file open, since small map outputs are often in the same file."""
 
     def __init__(self) -> None:
         self._path: Path | None = None
-        self._number = -1
+        self._descriptor = -1
 
-    def number_of(self, path: Path) -> int:
+    def descriptor(self, path: Path) -> int:
         """The descriptor of the file, until the next call. Raises OSError."""
         if path is not self._path and path != self._path:
             self.close()
-            self._number = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             self._path = path
-        return self._number
+        return self._descriptor
 
     def close(self) -> None:
         if self._path is not None:
             self._path = None
-            os.close(self._number)
+            os.close(self._descriptor)
 
 
 def source_names(work: ReduceWork) -> list[str]:

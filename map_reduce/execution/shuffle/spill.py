@@ -40,10 +40,10 @@ class Spiller:
         """Write the groups as a run, and empty them.
 
         Raises:
-            Stopped: a key or a value does not pickle.
+            UserCodeFailure: a key or a value does not pickle.
             OSError: the file cannot be written.
         """
-        self.runs.add(self._written(groups, plain, listed))
+        self.runs.add(self._encode(groups, plain, listed))
         groups.clear()
         self.gauge.relieved()
 
@@ -64,23 +64,23 @@ class Spiller:
                 for data in runs.segments(partition):
                     yield partition, data
         else:
-            yield from self._written(groups, plain, listed)
+            yield from self._encode(groups, plain, listed)
             groups.clear()
 
-    def _written(self, groups: HeldPairs, plain: bool, listed: bool) -> Iterator[tuple[int, bytes]]:
+    def _encode(self, groups: HeldPairs, plain: bool, listed: bool) -> Iterator[tuple[int, bytes]]:
         ranges = self._ranges
         if isinstance(groups, Pairs):
             if ranges is None:
-                made = written_as_they_came(groups, self.runs.partitions)
+                segments = written_as_they_came(groups, self.runs.partitions)
             else:
-                made = written_in_order(groups, ranges)
+                segments = written_in_order(groups, ranges)
         elif isinstance(groups, PackedPairs):
-            made = groups.written(self.runs.partitions, ranges)
+            segments = groups.written(self.runs.partitions, ranges)
         elif isinstance(groups, GroupTable | SumTable):
-            made = groups.written(self.runs.partitions)
+            segments = groups.written(self.runs.partitions)
         else:
             partitions = self.runs.partitions
-            made = written(groups, partitions, plain=plain, listed=listed, ranges=ranges)
-        for partition, data, values in made:
+            segments = written(groups, partitions, plain=plain, listed=listed, ranges=ranges)
+        for partition, data, values in segments:
             self.values += values
             yield partition, data

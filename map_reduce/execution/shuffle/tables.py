@@ -121,9 +121,9 @@ class GroupTable:
         first = start = 0
         for partition, size in enumerate(sizes):
             if size:
-                some = counts[first : first + size]
-                end = start + sum(some)
-                pieces = pieces_of(keys[first : first + size], some, values[start:end])
+                key_counts = counts[first : first + size]
+                end = start + sum(key_counts)
+                pieces = pieces_of(keys[first : first + size], key_counts, values[start:end])
                 yield from encoded_pieces(partition, pieces)
                 first, start = first + size, end
 

@@ -202,7 +202,7 @@ class PieceCache:
 
     def _save(self, piece: ValuePiece, values: list[Any]) -> list[int]:
         """Write the values if they have changed. Returns the positions of those to pin."""
-        data = _pickled(values)
+        data = _try_to_pickle(values)
         if data is None:
             return list(range(len(values)))
         if data != piece.storage.read(*piece.place):
@@ -213,7 +213,7 @@ class PieceCache:
         if not in_use.keys() <= self._singletons.keys():
             # What a new copy shares with others is pickled by name, and needs no pin.
             self._singletons.update(objects_in_use(piece.stored()))
-        unique = {key: found for key, found in in_use.items() if key not in self._singletons}
+        unique = {key: item for key, item in in_use.items() if key not in self._singletons}
         return positions_with(unique, values)
 
     def _set_pins(self, piece: ValuePiece, values: list[Any], positions: list[int]) -> None:
@@ -246,8 +246,8 @@ class PieceCache:
         current = [copy for copy in piece.version.copies if not copy.is_stale]
         if not current or piece in self._had_pins:
             return
-        data = _pickled(values)
-        if data != piece.storage.read(*piece.place) and data != _pickled(piece.stored()):
+        data = _try_to_pickle(values)
+        if data != piece.storage.read(*piece.place) and data != _try_to_pickle(piece.stored()):
             for copy in current:
                 copy.is_stale = True
 
@@ -298,7 +298,7 @@ class ValueFile:
         return piece
 
 
-def _pickled(values: list[Any]) -> bytes | None:
+def _try_to_pickle(values: list[Any]) -> bytes | None:
     try:
         return dump_lists(values)
     except MemoryError:

@@ -53,7 +53,7 @@ class Collector(Protocol):
 
         Raises:
             RestartNeeded: one of the keys is unusable.
-            Stopped: the combiner raised.
+            UserCodeFailure: the combiner raised.
         """
 
     def spill(self) -> Collector:
