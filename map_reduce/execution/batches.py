@@ -110,10 +110,10 @@ class Lump(NamedTuple):
 
 
 def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
-    """Yield the text of :func:`read_batches` without dividing it into lines. None means that the rest
-    is not plain text.
+    """Yield the text of :func:`read_batches` without dividing it into lines.
 
-    Raises as that function does, except for bytes that are not UTF-8.
+    None means that the rest is not plain text. Raises as that function does, except for bytes
+    that are not UTF-8.
     """
     if isinstance(split, BlockText):
         with open(_require_block(block), "rb", buffering=0) as file:
@@ -153,7 +153,11 @@ def key_of(split: Split, batch: Batch, index: int) -> Any:
 
 
 def name_of(split: Split, batch: Batch, index: int, *, at_once: bool = False) -> str:
-    """Describe record number ``index`` of a batch of the split; ``at_once``: without reading."""
+    """Describe record number ``index`` of a batch, as in "line 17 of a.txt".
+
+    Args:
+        at_once: do not read the file to find the true line number.
+    """
     key, path = batch.keys[index], batch.path
     if path:
         if not batch.unit:

@@ -49,8 +49,11 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 
 
 def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]:
-    """Explain how the function is called, if the call itself failed and nothing in the function ran; or
-    if reduce failed on the list of values, as ``a + b`` does."""
+    """Explain how the function is called, if that is likely to help.
+
+    It is if the call itself failed and nothing in the function ran, or if reduce failed on the list
+    of values, as ``a + b`` does.
+    """
     if type(error).__name__ == "BdbQuit":
         yield (
             "  functions run in processes without a terminal: job.replay() calls them in your "

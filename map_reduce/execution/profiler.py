@@ -1,8 +1,8 @@
 """Measures the time that is spent in user code, by sampling.
 
-For a profile, the watcher thread samples the main thread a hundred times a second. It adds the
-time since its last sample to the functions that run then, callers before callees. This does not slow down the attempt's
-loops.
+For a profile, the watcher thread samples the main thread a hundred times a second. It adds the time
+since its last sample to the functions that run then, callers before callees. This does not slow
+down the attempt's loops.
 """
 
 from __future__ import annotations

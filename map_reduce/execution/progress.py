@@ -65,7 +65,7 @@ class Tracker:
     """An attempt's state, which a watcher thread can read at any time.
 
     Attributes:
-        note: in an attempt that traces records, called before each record is mapped and each key reduced.
+        note: if records are traced, called before each record is mapped and each key reduced.
         extent: the records to map; the watcher can give some back.
         origin: the origin of the record that is being mapped, or None.
         begins_anew: called before the attempt repeats calls of the user's functions.

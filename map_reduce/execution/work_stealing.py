@@ -1,11 +1,11 @@
 """Lets a slow map task give its remaining records to other workers.
 
 The mapping thread takes records from an iterator in C. If the records are slow
-(``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun: it
-takes all that are left from the same iterator, in one call into C code that nothing can
-interrupt. So each record is taken by exactly one of the two threads, and the records given back
-are the last ones. The mapping thread then sees the end of its range, and of its input. A lock
-guards all other shared data; it is taken once for each range of records.
+(``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun:
+it takes all that are left from the same iterator, in one call into C code that nothing can
+interrupt. So each record is taken by exactly one of the two threads, and the records given back are
+the last ones. The mapping thread then sees the end of its range, and of its input. A lock guards
+all other shared data; it is taken once for each range of records.
 """
 
 from __future__ import annotations

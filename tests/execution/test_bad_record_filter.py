@@ -13,7 +13,7 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
-from test_execution_read import file_split
+from test_record_batches import file_split
 
 from map_reduce import counter
 from map_reduce.counters import counting

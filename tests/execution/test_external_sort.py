@@ -10,7 +10,7 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
 from hypothesis import given
 from hypothesis import strategies as st
-from test_execution_spill import Tight
+from test_spilling import Tight
 
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.reduce import external_sort

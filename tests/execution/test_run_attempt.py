@@ -19,7 +19,7 @@ from execution_runs import (
     results_of,
     run_job,
 )
-from test_execution_read import file_split
+from test_record_batches import file_split
 
 from map_reduce.execution.attempt import GC_THRESHOLD
 from map_reduce.execution.functions import LoadedFunctions

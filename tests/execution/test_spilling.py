@@ -14,7 +14,7 @@ import pytest
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_execution_sequential import check, inputs, jobs, last, sequential
+from test_sequential_equivalence import check, inputs, jobs, last, sequential
 
 from map_reduce.execution.functions import LoadedFunctions, prepared
 from map_reduce.execution.map import mapper

@@ -12,7 +12,7 @@ import pytest
 from execution_runs import attempt, folder, results_of
 from hypothesis import given
 from hypothesis import strategies as st
-from test_execution_read import PACKERS, file_split, lines_of, records, texts
+from test_record_batches import PACKERS, file_split, lines_of, records, texts
 
 from map_reduce import reducers
 from map_reduce.errors import (

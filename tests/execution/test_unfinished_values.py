@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from execution_runs import attempt, items_split, patch_everywhere, reduce_work, results_of
-from test_execution_spill import Tight
+from test_spilling import Tight
 
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.shuffle.references import objects_in_use, positions_with

@@ -13,7 +13,7 @@ from execution_runs import attempt, folder, items_split, patch_everywhere, reduc
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from test_execution_spill import Tight, as_lists, lazily, lists, yields
+from test_spilling import Tight, as_lists, lazily, lists, yields
 
 from map_reduce import counter
 from map_reduce.execution.functions import prepared

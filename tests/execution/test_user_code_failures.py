@@ -19,7 +19,7 @@ from execution_runs import (
     folder,
     items_split,
 )
-from test_execution_read import file_split
+from test_record_batches import file_split
 
 from map_reduce.errors import FunctionError
 from map_reduce.execution.error_text import RECORD_CHARACTERS_MAX, said, shown

@@ -13,8 +13,8 @@ import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of, run_job
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_execution_read import file_split
-from test_execution_spill import Tight
+from test_record_batches import file_split
+from test_spilling import Tight
 
 from map_reduce import counter, reducers
 from map_reduce.execution.batches import Batch

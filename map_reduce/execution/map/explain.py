@@ -1,4 +1,4 @@
-"""Explains why map has failed at a record: it raised, or it gave something else than pairs."""
+"""Explains why map has failed at a record: it raised, or it gave something other than pairs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.shuffle.key_errors import method_of
 
 PAIR_TYPES = (tuple, list)
-"""A pair has one of these types. A str, set or dict with two items would unpack, but is a mistake."""
+"""The types of pairs. A str, set or dict with two items would unpack, but is a mistake."""
 
 NO_PAIR: Any = object()
 """Stands for the last pair if map has not given one."""
@@ -66,8 +66,8 @@ def _explain_bad_pair(result: Any) -> str:
     if isinstance(result, tuple | list):
         kind += f" and length {len(result)}"
     return (
-        f"map returned {shown(result)}, of type {kind}, instead of a (key, value) pair; return a "
-        "list of pairs, as in [(key, value)], or yield pairs"
+        f"map returned {shown(result)}, of type {kind}, instead of a (key, value) "
+        "pair; return a list of pairs, as in [(key, value)], or yield pairs"
     )
 
 
@@ -94,6 +94,6 @@ def _explain_bad_key(key: Any, error: Exception) -> str:
     }
     instead = advice.get(kind, "use a str, a number or a tuple")
     return (
-        f"the key {shown(key)}, of type {kind.__name__}, cannot be used for grouping: {error}; "
-        f"{instead}"
+        f"the key {shown(key)}, of type {kind.__name__}, cannot be used for grouping: "
+        f"{error}; {instead}"
     )

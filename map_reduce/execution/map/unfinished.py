@@ -1,7 +1,8 @@
 """Keeps values that map can still change out of a combiner and out of a spill.
 
-A value is *unfinished* while user code holds a reference to it (``shuffle/references.py``). It stays in
-memory as an object. So do the later values of its key, since a key's values have to stay in order.
+A value is *unfinished* while user code holds a reference to it (``shuffle/references.py``). It
+stays in memory as an object. So do the later values of its key, since a key's values have to stay
+in order.
 
 Some values are unfinished for ever, such as the rows of a lookup table that map returns again and
 again. If keeping them would defeat the spill, they are spilled too, and a :class:`ChangeDetector`

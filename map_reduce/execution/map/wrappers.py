@@ -122,7 +122,7 @@ class SkippingMap:
                 raise self._cursor.failure(BadPairError, headline)
 
     def _try_keys(self, keys: list[Any]) -> None:
-        """Raise what adding these keys to the groups would raise, and leave the groups unchanged."""
+        """Raise what adding these keys to the groups would raise, but do not add them."""
         groups = self._groups
         sizes = len(groups), len(groups.irregular)
         try:

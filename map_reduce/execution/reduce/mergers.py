@@ -26,7 +26,7 @@ from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME
 from map_reduce.util.native import compiled
 
 UNWRITTEN_VALUES_MAX = 1 << 17
-"""After this many values the results are written: they can be as long, and are still in the cache."""
+"""Results are written after this many values: they can be as long, and are still in the cache."""
 
 Merging = Generator[KeyBatch | SumBatch, None, Segments | None]
 """Yields batches and returns None, or yields nothing and returns the segments."""

@@ -3,9 +3,9 @@
 Grouping starts in memory. If memory runs short, there are two ways, which both keep each key's
 values in order:
 
-- **Keys with a large share of all values** get a file for their values (``shuffle/disk_list.py``), present
-  and future, from which reduce reads them. This happens only the first time, while all values so
-  far are in memory.
+- **Keys with a large share of all values** get a file for their values (``shuffle/disk_list.py``),
+  present and future, from which reduce reads them. This happens only the first time, while all
+  values so far are in memory.
 - **All other keys** go to disk as a run, divided into ``PARTS`` parts by another hash, and
   grouping continues with the next values. When everything is read, each part is grouped in the
   same way, and can overflow again. When no more hashes are left to divide keys by, each key's
@@ -15,11 +15,11 @@ values in order:
                            ├─ few keys, many values ──▶ values on disk ─────▶ reduce
                            └─ many keys ──▶ 32 parts on disk ──▶ each again ─┘
 
-In a job that sorts, runs are sorted by key and merged (``external_sort.py``), in one pass for any order of
-keys. That requires keys whose order agrees with their equality. Otherwise the parts are ranges of
-keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values are in
-the file are reduced with the part in whose range they are. If keys come in order, nearly all are
-in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
+In a job that sorts, runs are sorted by key and merged (``external_sort.py``), in one pass for any
+order of keys. That requires keys whose order agrees with their equality. Otherwise the parts are
+ranges of keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values
+are in the file are reduced with the part in whose range they are. If keys come in order, nearly all
+are in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Overflow:
         return self.ranges
 
     def samples_of_parts(self) -> list[list[Any]]:
-        """Return some of the keys of each part. Raises UserCodeFailure if two keys have no order."""
+        """Return some keys of each part. Raises UserCodeFailure if two keys have no order."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]
         return self.ranges.stretches(self._sample)

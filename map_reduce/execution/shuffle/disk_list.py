@@ -4,9 +4,9 @@
                             │
                             └─ view() ──▶ DiskValues, for the user: a list that reads them on demand
 
-:class:`DiskValues` is a list: for ``isinstance``, and in all its operations. Its items are described by
-*runs*: ranges of the file, and lists of later additions. Slicing, joining, extending and reversing
-create new runs and read nothing::
+:class:`DiskValues` is a list: for ``isinstance``, and in all its operations. Its items are
+described by *runs*: ranges of the file, and lists of later additions. Slicing, joining, extending
+and reversing create new runs and read nothing::
 
     values                      runs    file 0 … 999,999
     values[2:] + ["x"]                  file 2 … 999,999 │ ["x"]

@@ -17,10 +17,10 @@ which is enough for str, bytes and everything built from them. These problems re
     other class, e.g. __hash__ by     cannot be seen from outside      the sums of hashes differ
     hash((self.name, None))                                            (``reduce/hash_check.py``)
 
-:func:`canonical_form` does this: it returns the key itself, or a *stand-in*, an object that replaces it.
-Two keys are the same exactly if their forms are equal, and a form's hash is the same in every
-process. A stand-in has the hash that the real object *would* have, so a stand-in inside a tuple
-does not change the tuple's hash.
+:func:`canonical_form` does this: it returns the key itself, or a *stand-in*, an object that
+replaces it. Two keys are the same exactly if their forms are equal, and a form's hash is the same
+in every process. A stand-in has the hash that the real object *would* have, so a stand-in inside a
+tuple does not change the tuple's hash.
 
 ``__hash__`` of user classes is trusted. The partition is ``hash((form,))`` modulo a prime, modulo
 the number of partitions. The tuple's hash mixes the bits: ints are their own hash, and keys that

@@ -58,7 +58,7 @@ class Gauge(Protocol):
         """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
 
     def is_filled(self, pickled_bytes: int) -> bool:
-        """Like :meth:`is_over`, after ``pickled_bytes`` more were stored. Measures only if needed."""
+        """Like :meth:`is_over`, after storing ``pickled_bytes`` more. Measures only if needed."""
 
     def is_eased(self) -> bool:
         """Whether there is room again after some data was freed."""

@@ -8,9 +8,9 @@ each, would be most of the work. Sorting alone is enough, because equal keys bec
                                             └── one ──┘
 
 This requires that the order treats exactly those keys as equal that a dict treats as equal. So it
-is done only for keys of a few types (:func:`are_totally_ordered`): keys that are their own form, have the
-same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The sort is
-stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
+is done only for keys of a few types (:func:`are_totally_ordered`): keys that are their own form,
+have the same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The
+sort is stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
 ``True``, ``1.0``) the first is kept, as in ``keys.py``. Tests compare both ways.
 
 The positions are sorted by the keys, and then keys and values are picked in this order. That is

@@ -103,7 +103,7 @@ def _distribute(
 
 
 def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`encode_groups`, for ungrouped pairs: a key is in a segment once for each value."""
+    """Like :func:`encode_groups`, for ungrouped pairs: a key is written once for each value."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
     _distribute(pairs.keys, pairs.values, True, 0, keys, values)
@@ -114,7 +114,7 @@ def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, b
 
 
 def written_in_order(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`encode_groups`, for sorted pairs. They are not grouped: their reader sorts them again."""
+    """Like :func:`encode_groups`, for sorted pairs, which their reader sorts again and groups."""
     cuts = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(cuts)):
         pieces = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])

@@ -18,7 +18,7 @@ from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.shuffle.spill import Spiller
 
 EncodedSegments = Iterator[tuple[int, bytes]]
-"""The output of a map task: encoded segments in the order of partitions, each with its partition."""
+"""The output of a map task: encoded segments in partition order, each with its partition."""
 
 AddList = Callable[[Any], int | None]
 AddIterator = Callable[[Iterator[Any]], int | tuple[Any, ...]]
