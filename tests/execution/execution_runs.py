@@ -188,8 +188,6 @@ def failure_of_reduce(reduce: Callable[[Any, list[Any]], Any], items: list[Any])
     return outcome
 
 
-# ---------------------------------------------------------------------- other processes
-
 _CHILD = """
 import pickle, sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Counters of an attempt: what it tells with its outcome."""
+"""An attempt reports its counters with its outcome."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def counted_total(key: Any, values: list[Any]) -> Any:
     return sum(values)
 
 
-def test_a_map_and_a_reduce_tell_what_they_counted(tmp_path: Path) -> None:
+def test_map_and_reduce_report_their_counters(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, counted_total, None)
     mapped, path = attempt(MapWork(items_split(["a", "b", "a"]), 1), functions, tmp_path / "m")
     assert isinstance(mapped, MapOutput)
@@ -40,14 +40,14 @@ def test_a_map_and_a_reduce_tell_what_they_counted(tmp_path: Path) -> None:
     assert reduced.tally.counters == (("reduced", 2),)
 
 
-def test_a_whole_job_tells_both(tmp_path: Path) -> None:
+def test_a_job_in_one_task_reports_the_counters_of_both_phases(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, counted_total, None)
     outcome, _ = attempt(WholeWork(items_split(["a", "b", "a"])), functions, tmp_path / "m")
     assert isinstance(outcome, ReduceOutput)
     assert outcome.tally.counters == (("mapped", 3), ("reduced", 2))
 
 
-def test_records_that_are_mapped_again_in_the_ordinary_way_count_once(tmp_path: Path) -> None:
+def test_records_that_are_mapped_twice_count_once(tmp_path: Path) -> None:
     def floats(index: int, item: Any) -> Iterator[tuple[Any, Any]]:
         counter("mapped").add()
         yield item, 0.5  # sums of floats cannot be added up as they come: see summing.py

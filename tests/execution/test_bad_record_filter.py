@@ -199,7 +199,7 @@ def test_lines_that_cannot_be_decoded(tmp_path: Path) -> None:
     assert outcome.counts.records_in == 6
 
 
-def test_known_ones_are_not_even_looked_at(tmp_path: Path) -> None:
+def test_known_bad_records_are_not_mapped(tmp_path: Path) -> None:
     seen = []
 
     def watching(key: Any, value: str) -> Any:
@@ -249,7 +249,7 @@ def test_keys_are_known_by_their_hash(tmp_path: Path) -> None:
         assert results_of(outcome, file) == whole[:place] + whole[place + 1 :]
 
 
-def test_one_too_many_ends_the_attempt(tmp_path: Path) -> None:
+def test_exceeding_the_limit_of_bad_records_ends_the_attempt(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, listed, None)
     work = WholeWork(items_split(["raises", "a", "none", "b", "c"]))
     outcome, _ = attempt(work, functions, tmp_path / "o", skipping=Skipping(3))
@@ -322,7 +322,7 @@ def test_results_that_do_not_pickle(tmp_path: Path) -> None:
     assert "cannot be pickled: TypeError: not this one" in bad.error
 
 
-def test_so_many_are_kept_and_all_are_counted(tmp_path: Path) -> None:
+def test_only_some_bad_records_are_reported_but_all_are_counted(tmp_path: Path) -> None:
     long = "x" * 10_000
     functions = LoadedFunctions(lambda i, item: 1 // 0, listed, None)
     work = MapWork(items_split([long] * 500), 1)
@@ -333,7 +333,7 @@ def test_so_many_are_kept_and_all_are_counted(tmp_path: Path) -> None:
     assert len(pickle.dumps(told(outcome))) < 100_000
 
 
-def test_wrong_counters_are_no_bad_records(tmp_path: Path) -> None:
+def test_invalid_counters_do_not_make_a_record_bad(tmp_path: Path) -> None:
     def wrong(index: int, item: str) -> Any:
         counter("x").add(0.5)  # type: ignore[arg-type]
 

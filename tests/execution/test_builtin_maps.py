@@ -1,4 +1,4 @@
-"""What ready-made maps add up without a call for each line is what they give when called."""
+"""Ready-made maps give the same on whole chunks of text as if they were called for each line."""
 
 from __future__ import annotations
 
@@ -122,7 +122,9 @@ def split_of(path: Path, **format: Any) -> FileText:
 @example(b"a 2\n", maps.fields(1 << 80), reducers.count, 0, 1 << 18)
 @example(b"a\n" + b"x" * 99 + b"\n", maps.lines, reducers.count, 0, 1 << 18)
 @example(b"aB\n" * 40 + b"B\n" * 40, maps.matches("a"), reducers.count, 0, 16)
-def test_the_same_as_by_calls(text, function, reduce, partitions, piece_bytes):
+def test_the_text_fast_path_gives_the_same_as_calling_map(
+    text, function, reduce, partitions, piece_bytes
+):
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece_bytes)
         path = here / "text"
@@ -183,11 +185,11 @@ def test_plain_text_in_every_kind_of_split(only_quickly, tmp_path, function, fou
         ("", ""),
     ],
 )
-def test_the_part_of_a_pattern_that_stands_for_itself(pattern, literal):
+def test_the_required_literal_of_a_pattern_is_found(pattern, literal):
     assert literal_of(re.compile(pattern)) == literal.encode()
 
 
-def test_lines_that_take_long_are_left_to_the_ordinary_way(tmp_path, monkeypatch):
+def test_slow_lines_are_left_to_the_map_loop(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
     monkeypatch.setattr(builtin_maps, "HEAVY_AFTER_S", 0.0)
     monkeypatch.setattr(builtin_maps, "HEAVY_S", 0.0)

@@ -156,7 +156,7 @@ def test_combined_map_outputs_are_small():
 
 
 @pytest.mark.parametrize("combine", [None, "the same"])
-def test_sums_and_counts_take_the_shortcut(combine):
+def test_sums_and_counts_are_added_as_they_come(combine):
     for reducer in (reducers.sum, reducers.count):
         functions = prepared(identity, reducer, combine and reducer)
         assert adds_up(functions)

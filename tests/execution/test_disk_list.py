@@ -112,7 +112,7 @@ def result_of(step: Callable[..., Any], *given: Any) -> Any:
     LISTS,
     st.lists(st.tuples(st.sampled_from(sorted(STEPS)), AT, SLICES, ANY, LISTS), max_size=8),
 )
-def test_they_are_like_the_list(items: list[Any], steps: list[tuple[Any, ...]]) -> None:
+def test_disk_values_behave_like_a_list(items: list[Any], steps: list[tuple[Any, ...]]) -> None:
     with folder() as here:
         expected, got = items, stored(here, items)
         for name, *given in steps:
@@ -128,12 +128,12 @@ def test_they_are_like_the_list(items: list[Any], steps: list[tuple[Any, ...]]) 
             assert bool(got) == bool(expected)
 
 
-def test_nothing_that_a_list_has_is_left_to_the_empty_one_underneath() -> None:
+def test_all_list_methods_are_overridden() -> None:
     inherited = {"__class_getitem__", "__getattribute__", "__new__"}
     assert vars(list).keys() - vars(Values).keys() <= inherited
 
 
-def test_they_pass_for_a_list(values: Any) -> None:
+def test_disk_values_are_instances_of_list(values: Any) -> None:
     assert isinstance(values, list)
     assert json.loads(json.dumps({"all": values}, indent=1)) == {"all": [*range(100)]}
     assert json.dumps(values) == json.dumps([*range(100)])
@@ -152,7 +152,7 @@ def test_they_pass_for_a_list(values: Any) -> None:
             pytest.fail("it is no sequence")
 
 
-def test_adding_them_to_a_list_changes_that_list(values: Any) -> None:
+def test_adding_disk_values_to_a_list_changes_that_list(values: Any) -> None:
     total = also_total = [-1]
     total += values
     assert total is also_total
@@ -162,7 +162,7 @@ def test_adding_them_to_a_list_changes_that_list(values: Any) -> None:
     assert both == [-1, *range(100), *range(100)]
 
 
-def test_arrays_and_frames_are_made_of_them(values: Any) -> None:
+def test_arrays_and_frames_can_be_made_of_disk_values(values: Any) -> None:
     numpy = pytest.importorskip("numpy")
     assert numpy.array(values).tolist() == [*range(100)]
     assert numpy.mean(values) == 49.5
@@ -172,14 +172,14 @@ def test_arrays_and_frames_are_made_of_them(values: Any) -> None:
     assert pytest.importorskip("pyarrow").array(values).to_pylist() == [*range(100)]
 
 
-def test_a_function_that_looks_past_their_methods_is_told_what_to_do(values: Any) -> None:
+def test_c_code_that_bypasses_list_methods_gets_a_helpful_error(values: Any) -> None:
     with pytest.raises(TypeError, match=r"pass it list\(values\)"):
         heapq.heapify(values)
     with pytest.raises(TypeError, match=r"pass it list\(values\)"):
         heapq.heappush(values, 3)
 
 
-def test_elsewhere_they_are_a_plain_list(values: Any) -> None:
+def test_disk_values_unpickle_as_a_plain_list(values: Any) -> None:
     for again in (
         pickle.loads(pickle.dumps(values)),
         pickle.loads(dumps((values, values)))[1],
@@ -235,7 +235,7 @@ def test_values_that_are_added_while_they_are_read_are_read_too(values: Any) -> 
     assert read == 109
 
 
-def test_they_can_be_read_after_reduce_and_by_several_threads() -> None:
+def test_disk_values_can_be_read_after_reduce_and_by_several_threads() -> None:
     with folder() as here:
         values = stored(here, range(1000))
         assert not [*here.iterdir()]
@@ -260,7 +260,9 @@ def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [*islice(values[::-1], 2)] == [9999, 9998]
 
 
-def test_that_they_do_not_fit_is_said(values: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_explains_that_the_values_do_not_fit(
+    values: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(self: Any) -> Any:
         raise MemoryError
 

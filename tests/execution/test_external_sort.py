@@ -1,4 +1,4 @@
-"""Sorted runs: their merge is the sort of all, whatever order keys come in, and costs one pass."""
+"""Merging sorted runs sorts all pairs in one pass, in whatever order the keys come."""
 
 from __future__ import annotations
 

@@ -349,7 +349,7 @@ def run_tasks(job, records, draw, again=False):
 FORMS = [
     (spill.Spiller, "spill"),
     (external_sort.SortedRuns, "merged"),
-    (overflow.Overflow, "_cut"),
+    (overflow.Overflow, "_write_parts"),
     (disk_list.StoredValues, "view"),
     (disk_list.Values, "sort_with"),
     (value_file.PieceCache, "_release_pins"),

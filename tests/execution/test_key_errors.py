@@ -114,7 +114,7 @@ def test_records_whose_keys_cannot_be_grouped_by_are_left_out(
 
 
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_so_are_those_that_cannot_be_sorted_by(partitions: int, tmp_path: Path) -> None:
+def test_records_with_unsortable_keys_are_left_out(partitions: int, tmp_path: Path) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
     outcome, path = run(tmp_path, "lt", functions, ANY, partitions)
     assert isinstance(outcome, MapOutput | ReduceOutput), outcome
@@ -139,7 +139,7 @@ def test_a_bad_records_other_keys_need_no_order(partitions: int, tmp_path: Path)
         assert results_of(outcome, path) == [("others", list(GOOD_ONES))]
 
 
-def test_keys_of_good_records_that_have_no_order_fail_the_job_as_ever(tmp_path: Path) -> None:
+def test_unsortable_keys_of_good_records_fail_the_job(tmp_path: Path) -> None:
     functions = LoadedFunctions(
         lambda number, bad: [("x", 1), (number, 1)], listed, None, sorts=True
     )
@@ -149,7 +149,9 @@ def test_keys_of_good_records_that_have_no_order_fail_the_job_as_ever(tmp_path: 
 
 
 @pytest.mark.parametrize("bad", ["hash", "eq", "eq others"])
-def test_else_the_task_fails_and_names_the_record_and_the_method(bad: str, tmp_path: Path) -> None:
+def test_without_skipping_the_failure_names_the_record_and_the_method(
+    bad: str, tmp_path: Path
+) -> None:
     outcome, _ = run(tmp_path, bad, LoadedFunctions(keyed, listed, None), partitions=2)
     assert isinstance(outcome, Failed)
     message, suspect = outcome.failure.message, outcome.suspect
@@ -205,7 +207,7 @@ def test_a_key_that_fails_in_reduce_is_reported_with_its_map_output(
         assert "is from map output map-0 of node" in outcome.failure.message
 
 
-def test_a_sample_leaves_them_to_the_job(tmp_path: Path) -> None:
+def test_a_sample_ignores_keys_whose_methods_raise(tmp_path: Path) -> None:
     items = [("lt" if number in BAD_ONES else "") for number in range(6)]
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
     for work in (SampleWork((items_split(items),), 3), SampleWork((items_split([""] * 6),), 3)):
@@ -214,7 +216,7 @@ def test_a_sample_leaves_them_to_the_job(tmp_path: Path) -> None:
         assert outcome.bounds == 2
 
 
-def test_errors_in_the_users_own_comparisons_are_not_blamed_on_keys() -> None:
+def test_comparisons_in_user_code_are_not_reported_as_key_errors() -> None:
     def compares(number: int, item: str) -> Any:
         return Key(0, "eq") == Key(1)
 

@@ -26,7 +26,8 @@ PARTITIONS = 1 << 20  # so many that no two hashes share one by chance
 _PARTITIONS_OF = f"""
 import os
 junk = [object() for _ in range(os.getpid() % 1000 * 10)]  # no address as in another process
-from map_reduce.execution.shuffle.keys import hashes_of, partitions_of
+from map_reduce.execution.shuffle.keys import hashes_of
+from map_reduce.execution.shuffle.keys import partitions_of
 import enum, dataclasses, datetime, decimal, math, types, typing
 class Colour(enum.Enum):
     RED = None
@@ -211,9 +212,6 @@ def test_the_prime_is_the_largest_below_2_to_the_30() -> None:
     assert all(map(is_prime, PRIMES))
     assert list(PRIMES) == sorted(set(PRIMES), reverse=True)
     assert not any(is_prime(n) for n in range(PRIMES[0] + 1, 1 << 30))
-
-
-# ---------------------------------------------------------------------- whole jobs
 
 
 def _through_processes(

@@ -1,4 +1,4 @@
-"""Lines of many keys at a time are those of each, and a result that has no form is named."""
+"""Compiled code writes the same lines as Python, and names a result that is not a valid line."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def saved(reduce, keys, careful=False, sorts=True):
 
 
 @given(st.lists(RESULTS, max_size=12), st.booleans())
-def test_it_equals_its_twin_for_one_key(wanted, again):
+def test_compiled_lines_equal_those_written_key_by_key(wanted, again):
     mutable = []
 
     def reduce(key, values):
@@ -84,7 +84,7 @@ def test_it_equals_its_twin_for_one_key(wanted, again):
         assert got == expected
 
 
-def test_the_key_is_named_whose_line_has_an_end_within():
+def test_the_error_names_the_key_whose_line_has_a_line_break():
     got = saved(lambda key, values: [f"line {key}", "a\nb" if key == 4 else "c"], range(9))
     assert isinstance(got, Failed)
     for part in ("OutputError", "it contains a line end", "in reduce, at key 4", "a\\nb"):

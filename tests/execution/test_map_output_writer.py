@@ -1,4 +1,4 @@
-"""Where a map's output goes."""
+"""The output of a map task stays in memory if it is small, and otherwise goes to a file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def written(path: Path, small: bytearray | None, *pieces: bytes) -> Path | None:
         return output.finish()
 
 
-def test_a_small_output_is_no_file(tmp_path: Path) -> None:
+def test_a_small_output_stays_in_memory(tmp_path: Path) -> None:
     small = bytearray(b"of an attempt that began anew")
     assert written(tmp_path / "out", small, b"a" * HALF, b"b" * HALF) is None
     assert small == b"a" * HALF + b"b" * HALF
@@ -30,7 +30,7 @@ def test_a_small_output_is_no_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pieces", [(b"a" * HALF, b"b" * HALF, b"c", b"d"), (b"e" * HALF * 3,)])
-def test_a_large_one_is_a_file_and_leaves_memory(tmp_path: Path, pieces: tuple[bytes]) -> None:
+def test_a_large_output_goes_to_a_file(tmp_path: Path, pieces: tuple[bytes]) -> None:
     small = bytearray()
     path = written(tmp_path / "out", small, *pieces)
     assert path is not None
@@ -38,7 +38,7 @@ def test_a_large_one_is_a_file_and_leaves_memory(tmp_path: Path, pieces: tuple[b
     assert small == b""
 
 
-def test_without_a_place_for_small_ones_there_is_always_a_file(tmp_path: Path) -> None:
+def test_without_a_buffer_there_is_always_a_file(tmp_path: Path) -> None:
     path = written(tmp_path / "out", None)
     assert path is not None
     assert path.read_bytes() == b""

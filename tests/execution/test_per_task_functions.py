@@ -1,4 +1,4 @@
-"""Functions that are begun for each task: what they give at its end counts, too."""
+"""Functions that start and end in each task can give more pairs or results at the end."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class EndsBadly(PerTask):
         (prepared(CountInMemory(), EndsBadly(), None), ReduceError),
     ],
 )
-def test_an_error_at_the_end_is_told_as_one(functions, kind, tmp_path):
+def test_an_error_at_the_end_of_a_task_is_reported(functions, kind, tmp_path):
     outcome, _ = attempt(WholeWork(items_split(TEXTS)), functions, tmp_path / "out")
     assert isinstance(outcome, Failed)
     assert outcome.failure.kind == kind.__name__

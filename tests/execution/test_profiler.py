@@ -1,4 +1,4 @@
-"""Whose code a frame is, and how looks at it add up."""
+"""The profiler recognises the frames of user code, and adds up their time."""
 
 import codecs
 import sys
@@ -42,7 +42,7 @@ def frame(*files):
         ([], False),
     ],
 )
-def test_user_code_is_what_our_machinery_calls_and_what_that_calls(files, expected):
+def test_user_frames_are_those_that_the_worker_calls(files, expected):
     assert bool(users_frames(frame(*files))) is expected
 
 
@@ -62,7 +62,7 @@ def test_real_frames():
     assert all(seen)
 
 
-def test_each_look_counts_the_time_since_the_last():
+def test_each_sample_counts_the_time_since_the_last():
     watch = Watch(10.0)
     watch.look(frame(OURS, USERS), 10.5)
     watch.look(None, 13.5)

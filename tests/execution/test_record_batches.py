@@ -1,4 +1,4 @@
-"""Splits as records."""
+"""Each kind of split is read as batches of records, or fails with a clear error."""
 
 from __future__ import annotations
 
@@ -170,9 +170,6 @@ def test_names_of_records(tmp_path: Path) -> None:
     ):
         [batch] = batches_of(split, None)
         assert name_of(split, batch, 1) == name
-
-
-# ---------------------------------------------------------------------- what goes wrong
 
 
 @pytest.mark.parametrize("piece", [1, 3, 1 << 20])

@@ -1,4 +1,4 @@
-"""What a reduce task hands over, in parts."""
+"""A reduce task writes its results in parts of limited size."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_an_attempt_with_many_results_writes_them_to_a_file():
 
 @pytest.mark.parametrize("save_as", ["", "text"])
 @pytest.mark.parametrize("digests", [True, False])
-def test_results_have_a_digest_if_somebody_will_check_it(tmp_path, digests, save_as):
+def test_results_have_a_digest_only_if_it_is_checked(tmp_path, digests, save_as):
     functions = prepared(lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as)
     work = WholeWork(items_split([str(number) * 9_000 for number in range(10)]))
     outcome, path = attempt(work, functions, tmp_path / "out", LocalInput(digests=digests))

@@ -1,4 +1,4 @@
-"""What surrounds an attempt: progress, notes, combining in bounded memory, the file between."""
+"""An attempt reports its progress, bounds its memory, and detects damaged map outputs."""
 
 from __future__ import annotations
 
@@ -38,10 +38,9 @@ COUNTING = LoadedFunctions(
 )
 
 
-# ---------------------------------------------------------------------- progress
-
-
-def test_the_tracker_tells_the_very_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tracker_names_the_current_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 4)
     tracker = Tracker()
     seen = []
@@ -68,7 +67,9 @@ def test_the_tracker_tells_the_very_record(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("keys", "slow"), [(20, True), (2, False)])
-def test_slow_keys_are_told_once_if_many_are_left(tmp_path: Path, keys: int, slow: bool) -> None:
+def test_slow_keys_are_reported_once_if_many_are_left(
+    tmp_path: Path, keys: int, slow: bool
+) -> None:
     tracker, told = Tracker(), []
 
     def reduce(key: int, values: list[int]) -> int:
@@ -136,7 +137,7 @@ def test_counts(tmp_path: Path) -> None:
     assert reduced.counts.bytes_out == len(reduced.part.inline)
 
 
-def test_garbage_collection_is_as_it_was() -> None:
+def test_garbage_collection_is_restored() -> None:
     before = gc.get_threshold(), gc.get_freeze_count()
     seen = []
 
@@ -151,9 +152,6 @@ def test_garbage_collection_is_as_it_was() -> None:
         assert (gc.get_threshold(), gc.get_freeze_count()) == before
         assert gc.isenabled()
     assert seen == [GC_THRESHOLD] * 2
-
-
-# ---------------------------------------------------------------------- combining
 
 
 def test_a_combiner_bounds_what_a_frequent_key_holds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -200,9 +198,6 @@ def test_a_combiner_makes_the_file_small(tmp_path: Path) -> None:
         assert isinstance(outcome, MapOutput)
         sizes.append(sum(outcome.sizes))
     assert sizes[1] < sizes[0] / 20
-
-
-# ---------------------------------------------------------------------- the file between
 
 
 def _mapped(here: Path, text: str = "a b c d e f") -> tuple[Path, tuple[int, ...]]:
@@ -305,5 +300,5 @@ def test_lists_are_pickled_briefly_and_with_all_references() -> None:
         assert pickle.loads(dump_lists(values, [])) == (values, [])
 
 
-def test_the_header_has_the_size_that_the_picture_has() -> None:
+def test_the_segment_header_has_its_documented_size() -> None:
     assert HEADER.size == 4 + 4 + 4 * 8 + 4

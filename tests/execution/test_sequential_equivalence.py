@@ -1,4 +1,4 @@
-"""Promise 1 where it is made: any split, any partition, the result of a sequential run."""
+"""A job gives the result of a sequential run, with any splits and partitions."""
 
 from __future__ import annotations
 
@@ -277,7 +277,7 @@ def test_no_input_gives_no_results() -> None:
         assert results_of(*attempt(WholeWork(items_split([])), functions, here / "o")) == []
 
 
-def test_results_too_large_to_tell_are_in_the_file() -> None:
+def test_results_too_large_for_the_outcome_are_in_the_file() -> None:
     functions = LoadedFunctions(lambda index, item: [(index, item)], first, None)
     with folder() as here:
         work = WholeWork(items_split([f"{n:01000}" for n in range(100)]))

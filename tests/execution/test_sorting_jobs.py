@@ -173,9 +173,6 @@ def test_keys_of_two_map_tasks_that_have_no_order_are_named():
     assert "is from map output map-0 of node 127.0.0.1:9000" in said
 
 
-# ---------------------------------------------------------------------- the sample
-
-
 def sampled(records, map=identity, ranges=4, reduce=max):
     functions = prepared(map, reduce, None, sorts=True)
     with folder() as here:
@@ -219,7 +216,7 @@ def test_records_that_fail_are_left_out_of_the_sample():
 
 
 @pytest.mark.parametrize("bad", [Beast(hashes=False), Beast(compares=False), "no pair at all"])
-def test_of_records_that_fail_half_way_nothing_is_in_the_sample(bad):
+def test_records_that_fail_midway_add_nothing_to_the_sample(bad):
     def half_way(index, letter):
         yield (1 if letter == "x" else letter), None
         if letter == "x":
@@ -248,15 +245,12 @@ def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
     assert len(seen) == 2
 
 
-def test_keys_that_do_not_pickle_are_no_matter_of_the_sample():
+def test_unpicklable_keys_do_not_fail_the_sample():
     assert sampled([0, 1, 2, 3], lambda index, n: [((n, lambda: n), 1)][:0] or [(n, 1)]) == [
         1,
         2,
         3,
     ]
-
-
-# ---------------------------------------------------------------------- the order of values
 
 
 VALUES = st.one_of(st.integers(-3, 3), st.sampled_from([None, NAN, 0.5, -0.0, True]))
@@ -291,7 +285,7 @@ def test_values_that_have_no_order_are_named_with_their_key():
         assert part in str(caught.value).replace("\\", "")
 
 
-def test_counting_goes_its_own_way_and_other_reducers_do_not_combine():
+def test_with_sort_values_only_counting_combines():
     assert adds_up(prepared(identity, reducers.count, None, False, True))
     assert prepared(identity, reducers.min, None, False, True).combine is None
     assert prepared(identity, reducers.min, max, False, True).combine is max

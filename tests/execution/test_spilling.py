@@ -291,7 +291,7 @@ class Alike:
         return f"Alike({self.n})"
 
 
-def test_keys_that_no_hash_tells_apart_are_reduced_all_the_same():
+def test_keys_with_equal_hashes_are_still_reduced():
     items = [[(Alike(n % 40), n)] for n in range(160)]
     found = {key.n: value for key, value in reduced_tightly(items, in_order)}
     assert found == {n: [n, n + 40, n + 80, n + 120] for n in range(40)}
@@ -330,9 +330,6 @@ def test_a_key_known_to_be_bad_is_left_out_and_none_of_the_same_hash(gauge):
         ended = attempt(work, functions, here / "o", skipping=skipping, careful=True, gauge=gauge)
         found = dict(results_of(*ended))
     assert found == {n: [n] for n in range(-9, 9) if n != -2}
-
-
-# ---------------------------------------------------------------------- the gauge
 
 
 class Process:
@@ -418,7 +415,7 @@ def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     assert 0 < on_disk < 1.9 * len(dump_lists([f"key {key}" for key in keys], keys))
 
 
-def test_the_gauge_looks_once_enough_is_held_to_matter():
+def test_the_gauge_measures_only_after_enough_data():
     looks = []
     gauge = MemoryGauge(1 << 20, lambda: looks.append(1) or 1000)
     looks.clear()
@@ -456,7 +453,7 @@ def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, avai
     assert not machine_is_short()
 
 
-def test_the_pace_follows_the_growth():
+def test_the_batch_size_follows_the_growth_of_memory():
     process = Process()
     pace = Pace(MemoryGauge(64_000, process), 10, 100)
     for _ in range(5):

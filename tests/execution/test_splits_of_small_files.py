@@ -89,9 +89,6 @@ def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
         assert not reached or reached[-1] <= size_bytes_of(split) == sum(map(len, packed))
 
 
-# ---------------------------------------------------------------------- files at fault
-
-
 def gone(path: Path) -> None:
     path.unlink()
 
@@ -123,7 +120,7 @@ def replaced(path: Path) -> None:
         (replaced, InputUnreadableError, "{} is not a regular file"),
     ],
 )
-def test_each_file_is_looked_at_and_named(
+def test_each_file_is_checked_and_named(
     three: list[Path],
     at: int,
     spoil: Callable[[Path], None],
@@ -160,9 +157,6 @@ def test_a_damaged_archive_is_named(tmp_path: Path) -> None:
     paths = written(tmp_path, gzip.compress(b"a\n"), packed[:-9])
     with pytest.raises(InputUnreadableError, match=r"b\.txt' is a damaged gzip file"):
         records(split_of(paths, compression="gzip"))
-
-
-# ---------------------------------------------------------------------- records at fault
 
 
 def invert(number: int, line: str) -> Any:

@@ -1,4 +1,4 @@
-"""Where a table of C's adds up, a job gives what it gives without one."""
+"""A job that adds up gives the same results with and without the compiled table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shortcut for sums gives the results of the ordinary way, or is not taken."""
+"""Adding values as they come gives the same results as collecting them, or is not done."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ keys = st.sampled_from(["a", "b", 1, 1.0, True, None, float("nan"), (1, None), b
     partitions=st.integers(1, 3),
     combines=st.booleans(),
 )
-def test_it_equals_its_ordinary_twin(splits, partitions, combines):
+def test_results_equal_those_of_the_general_collector(splits, partitions, combines):
     exact = [  # what is added in parts must not depend on the parts, as sums of floats do
         [[(k, v) for k, v in pairs if not combines or type(v) is not float] for pairs in split]
         for split in splits
@@ -166,7 +166,7 @@ def test_the_sum_is_that_of_all_values_in_their_order_to_the_last_digit(splits):
             assert repr(got) == repr({"a": expected})
 
 
-def test_a_value_that_cannot_be_added_is_an_error_of_reduce_as_ever():
+def test_a_value_that_cannot_be_added_is_an_error_of_reduce():
     with pytest.raises(AssertionError, match="ReduceError"):
         run_job([[[("a", 1)], [("a", "text")]]], identity, total, None, 1)
 
@@ -201,7 +201,7 @@ ONES_OF_A = [[("a", 1), ("a", 1)]]
 FLOAT_OF_A = [[("a", LARGE)]]
 
 
-def test_ints_that_were_added_up_may_stand_beside_ints_alone(tmp_path):
+def test_early_sums_are_only_merged_with_ints(tmp_path):
     _, done = mapped(tmp_path, [ONES_OF_A, ONES_OF_A])
     assert results_of(*done) == [("a", 4)]
     first, second = [FLOAT_OF_A, ONES_OF_A, ONES_OF_A], [ONES_OF_A, ONES_OF_A, FLOAT_OF_A]
@@ -219,14 +219,14 @@ def test_maps_that_run_again_do_not_add(tmp_path):
     assert results_of(*done) == [("a", sum([LARGE, 1, 1, 1, 1]))]
 
 
-def test_with_a_combiner_it_is_as_the_user_has_asked(tmp_path):
+def test_with_a_combiner_early_sums_are_kept(tmp_path):
     for again in (False, True):
         splits = [FLOAT_OF_A, ONES_OF_A]
         _, done = mapped(tmp_path, splits, again, combine=total)
         assert results_of(*done) == [("a", LARGE + 2)]
 
 
-def test_pairs_that_are_lists_are_mapped_in_the_ordinary_way():
+def test_pairs_that_are_lists_give_the_same_sums():
     assert run_job([[[["a", 1], ("a", 2)]]], identity, total, None, 1) == {"a": 3}
 
 
@@ -272,7 +272,7 @@ def test_ints_that_come_of_values_of_another_kind_are_no_sums(mapping):
 
 
 @pytest.mark.parametrize("mapping", [identity, yielded])
-def test_a_late_key_that_needs_care_is_noticed(monkeypatch, mapping):
+def test_a_late_key_that_needs_a_stand_in_is_noticed(monkeypatch, mapping):
     patch_everywhere(monkeypatch, PROBED_PAIRS=2)
     pairs = [("a", 1)] * 9 + [(float("nan"), 1), (float("nan"), 2), ((1, None), 3), ((1, None), 4)]
     records = [[pair] for pair in pairs]
@@ -337,7 +337,7 @@ def test_ints_are_added_without_a_call_for_each_key():
     assert reduced([ONES, MORE]) == ([("a", 1), ("b", 7), ("c", 7)], [])
 
 
-def test_without_a_combiner_this_is_done_where_maps_have_added():
+def test_without_a_combiner_reduce_adds_only_if_maps_have_added():
     expected = [("a", 1), ("b", 7), ("c", 7)]
     assert reduced([ONES, MORE], added=True, combine=None) == (expected, [])
     assert reduced([ONES, MORE], combine=None) == (expected, ["a", "b", "c"])
@@ -360,7 +360,7 @@ def test_a_job_that_sorts_is_reduced_in_the_order_of_keys():
         ((("b",), (2,), (1, 1)), 9),
     ],
 )
-def test_other_values_are_reduced_the_ordinary_way_from_there_on(odd, expected):
+def test_other_values_switch_to_the_general_merger(odd, expected):
     got, asked = reduced([ONES, MORE, odd])
     assert got == [("a", 1), ("b", expected), ("c", 7)]
     assert asked == ["a", "b", "c"]
@@ -379,7 +379,7 @@ def test_reduce_gets_one_sum_if_only_the_combiner_adds():
 
 
 @pytest.mark.parametrize("odd", [0.5, 1 << 70, Fraction(1, 3)])
-def test_it_gets_all_sums_if_one_is_no_small_int(odd):
+def test_reduce_gets_all_sums_if_one_is_not_a_small_int(odd):
     splits = [[[("a", 1), ("b", 2)]], [[("a", 3)]], [[("a", odd), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognised(total), 1)
     assert {key: added for key, (_, added) in got.items()} == {"a": 4 + odd + 6, "b": 2, "c": 5}
@@ -387,6 +387,6 @@ def test_it_gets_all_sums_if_one_is_no_small_int(odd):
 
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("after", range(4))
-def test_sums_continue_the_ordinary_way_if_memory_is_short(after, sorts):
+def test_sums_switch_to_the_general_merger_if_memory_is_short(after, sorts):
     got, _ = reduced([ONES, MORE, ONES], Short(after), sorts)
     assert (got if sorts else sorted(got)) == [("a", 2), ("b", 9), ("c", 7)]

@@ -1,4 +1,4 @@
-"""Jobs that hold pairs give the results and failures of the ordinary way, or switch to it."""
+"""Collectors of ungrouped pairs give the same results and failures as the general one."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ MAPS = [lists, lists, lists, yields, lazily, as_lists, some_as_lists, some_as_li
 
 
 @given(data=st.data())
-def test_it_equals_its_ordinary_twin(data):
+def test_results_equal_those_of_the_general_collector(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
     record = st.lists(st.tuples(keys, st.integers(0, 30)), max_size=4)
     splits = data.draw(st.lists(st.lists(record, max_size=8), max_size=4))
@@ -179,7 +179,7 @@ def test_it_equals_its_ordinary_twin(data):
 
 
 @given(data=st.data())
-def test_so_it_does_where_partitions_go_by_hashes(data):
+def test_results_are_the_same_with_hash_partitions(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
     record = st.lists(st.tuples(keys, st.integers(0, 30)), max_size=4)
     splits = data.draw(st.lists(st.lists(record, max_size=8), max_size=4))
@@ -194,7 +194,7 @@ def test_so_it_does_where_partitions_go_by_hashes(data):
     assert run(*given) == expected
 
 
-def test_an_error_after_pairs_that_are_lists_is_told_as_ever():
+def test_an_error_after_pairs_that_are_lists_is_reported():
     given = [[[("", 0)], [("", 7)]]], prepared(failing_at(7, as_lists), kept, None), []
     with ordinary():
         expected = run(*given, Unbounded, 1)
@@ -202,7 +202,7 @@ def test_an_error_after_pairs_that_are_lists_is_told_as_ever():
 
 
 @given(st.lists(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), max_size=9), max_size=4))
-def test_so_it_does_where_memory_is_short(records):
+def test_results_are_the_same_if_memory_is_short(records):
     splits = [[pairs, pairs] for pairs in records]
     given = splits, prepared(lists, kept, None), [], partial(Tight, 2), 1
     with ordinary():
@@ -248,7 +248,7 @@ def taken(monkeypatch):
         ([(1, "a"), ("a", 1)], Groups, None),
     ],
 )
-def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
+def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     told = run(splits, prepared(lists, kept, None, True), [], Unbounded, 1)
     assert taken["map"][0] is held
@@ -271,7 +271,7 @@ def test_when_it_is_taken(taken, keys, held, sorted_on_reducing):
         (["a", None], Groups),
     ],
 )
-def test_when_it_is_taken_where_there_is_no_order(taken, keys, held):
+def test_when_an_unsorted_job_keeps_pairs_ungrouped(taken, keys, held):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     run(splits, prepared(lists, kept, None), [], Unbounded, 1)
     assert taken == {"map": [held] * 2, "restarts": 0, "reduce": 0}
@@ -323,7 +323,7 @@ def test_texts_with_lists_that_map_fills_later_stay_in_the_table(wrap):
     assert found == {str(n): [wrap([n])] for n in range(10, 100)}
 
 
-def test_not_where_there_is_a_combiner(taken):
+def test_pairs_are_grouped_if_there_is_a_combiner(taken):
     splits = [[[("a", 1)], [("b", 2)]]] * 2
     run(splits, prepared(lists, max, lambda key, values: max(values), True), [], Unbounded, 1)
     assert taken["map"] == [Groups] * 2
@@ -390,9 +390,6 @@ def test_pairs_held_when_keys_begin_to_repeat_are_not_lost(taken):
     assert told[-1][0] == repr(sorted((f"{n}", list(range(9))) for n in range(20)))
 
 
-# ---------------------------------------------------------------------- pairs
-
-
 @given(st.lists(st.sampled_from([0, 1, True, 1.0, 2, -0.0, 0.0, 3])))
 def test_pairs_are_sorted_and_neighbours_are_one_key_as_in_groups(keys):
     held, groups = Pairs(), Groups()
@@ -431,7 +428,7 @@ def test_pairs_that_cannot_be_sorted_stay_as_they_are():
 @pytest.mark.parametrize(
     "odd", [[NAN, 1.0], [None], [(1, None)], [(NAN,)], [frozenset()], [1, "a"]]
 )
-def test_keys_that_are_in_no_one_order_are_told(odd):
+def test_keys_without_a_total_order_are_detected(odd):
     assert not Pairs().add(odd, odd)
     assert not Pairs().take(Segment(odd, [2] * len(odd), odd * 2))
 
@@ -440,14 +437,14 @@ def test_keys_that_are_in_no_one_order_are_told(odd):
     ("times", "different"),
     [(1, True), (1.5, True), (4, False), (40, False), (10_000, False), (100_003, False)],
 )
-def test_how_many_keys_are_different_is_told_from_some(monkeypatch, times, different):
+def test_the_share_of_different_keys_is_estimated_from_a_sample(monkeypatch, times, different):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 1 << 12)
     keys = [int(n / times) for n in range(100_003)]
     random.Random(1).shuffle(keys)
     assert are_mostly_different(keys) is different
 
 
-def test_few_keys_are_looked_at_one_by_one():
+def test_few_keys_are_all_checked():
     assert are_mostly_different([])
     assert are_mostly_different([1, 1, 2, 3])
     assert not are_mostly_different([1, 1, 1, 1])

@@ -300,9 +300,7 @@ def test_keys_and_values_that_do_not_pickle() -> None:
         ("combine", "combine is called with two arguments, a key and a list of values"),
     ],
 )
-def test_a_function_that_takes_other_arguments_is_told_how_it_is_called(
-    kind: str, hint: str
-) -> None:
+def test_a_wrong_signature_gets_a_hint(kind: str, hint: str) -> None:
     def one(value: Any) -> Any:
         return value
 
@@ -340,7 +338,7 @@ def test_exceptions_without_a_text_or_with_a_long_one() -> None:
     assert len(failed.failure.message) < 10_000
 
 
-def test_causes_are_told() -> None:
+def test_causes_are_reported() -> None:
     def map(index: int, item: str) -> Any:
         try:
             int(item)
@@ -359,16 +357,13 @@ def test_text_that_is_not_unicode_can_be_sent() -> None:
     failure_of_map(map).failure.message.encode()
 
 
-def test_records_are_shown_cut() -> None:
+def test_long_records_are_shortened() -> None:
     assert shown("x" * 10_000) == repr("x" * RECORD_CHARACTERS_MAX) + "…"
     assert shown("short") == "'short'"
     assert len(shown(list(range(10**6)))) <= RECORD_CHARACTERS_MAX
     assert len(shown({"k": ["x" * 1000] * 1000})) <= RECORD_CHARACTERS_MAX
     assert "Broken" in shown(Broken())
     assert said(ValueError()) == "ValueError"
-
-
-# ---------------------------------------------------------------------- functions
 
 
 def test_functions_are_loaded() -> None:

@@ -225,7 +225,7 @@ def test_an_attempt_that_is_to_keep_its_records_keeps_them(tmp_path: Path) -> No
     assert outcome.rest is None
 
 
-def test_a_failure_names_the_record_that_was_at_hand_when_others_were_given_back() -> None:
+def test_a_failure_names_the_right_record_after_others_were_given_back() -> None:
     def map(key: int, value: str) -> Any:
         raise ValueError("no")
 
