@@ -128,6 +128,7 @@ def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
 
 
 def format_frames(traceback: TracebackType | None) -> Iterator[str]:
+    """Yield the lines of a traceback of user code. Of a long one, the middle is left out."""
     frames = frames_of(traceback)
     for index, (frame, line) in enumerate(frames):
         if FRAMES_MAX // 2 <= index < len(frames) - FRAMES_MAX // 2:
@@ -157,6 +158,7 @@ def format_group_members(error: BaseException) -> Iterator[str]:
 
 
 def format_causes(error: BaseException) -> Iterator[str]:
+    """Yield a line for each exception that led to this one."""
     seen = {id(error)}
     for _ in range(_CAUSES_MAX):
         cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)

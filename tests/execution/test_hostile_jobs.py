@@ -355,10 +355,10 @@ FORMS = [
     (value_file.PieceCache, "_release_pins"),
 ]
 COMPILED_FORMS = [
-    (tables.SumTable, "written"),
-    (tables.GroupTable, "written"),
+    (tables.SumTable, "encode"),
+    (tables.GroupTable, "encode"),
     (tables.GroupTable, "packed"),
-    (tables.PackedPairs, "written"),
+    (tables.PackedPairs, "encode"),
     (tables.PackedPairs, "grouped"),
 ]
 

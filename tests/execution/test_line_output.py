@@ -33,7 +33,8 @@ RESULTS = st.one_of(
 
 
 @pytest.fixture(autouse=True, scope="module", params=["compiled", "in Python"])
-def few(request):
+def few(request, loops: None):
+    # Depends on ``loops``, which patches the same names, so that this patch is undone first.
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "in Python":
             patch_everywhere(patch, compiled=None)

@@ -25,13 +25,13 @@ from map_reduce.execution.attempt import GC_THRESHOLD
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.progress import Tracker
 from map_reduce.execution.reduce.wrappers import position_of
+from map_reduce.execution.shuffle import serialization
 from map_reduce.execution.shuffle.segments import HEADER
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
-from map_reduce.util.native import compiled
 
 COUNTING = LoadedFunctions(
     lambda n, line: [(w, 1) for w in line.split()], lambda w, c: sum(c), None
@@ -289,7 +289,7 @@ def test_values_keep_their_types(tmp_path: Path) -> None:
 def test_lists_are_pickled_briefly_and_with_all_references() -> None:
     line = "x" * 1000
     words = [f"word {n}" for n in range(100)]
-    if compiled is not None:
+    if serialization.compiled is not None:
         assert len(dump_lists(words, list(range(100)))) < len(dumps((words, list(range(100)))))
     for repeated in ([line] * 100, [(line, n) for n in range(100)], [[line]] * 100):
         assert len(dump_lists(words, repeated)) < 5000
