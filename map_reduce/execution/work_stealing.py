@@ -1,4 +1,12 @@
-"""Lets a slow map task give its remaining records to other workers."""
+"""Lets a slow map task give its remaining records to other workers.
+
+The mapping thread takes records from an iterator in C. If the records are slow
+(``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun:
+it takes all that are left from the same iterator, in one call into C code that nothing can
+interrupt. So each record is taken by exactly one of the two threads, and the records given back are
+the last ones. The mapping thread then sees the end of its range, and of its input. A lock guards
+all other shared data; it is taken once for each range of records.
+"""
 
 from __future__ import annotations
 
@@ -14,24 +22,17 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import Pace
 from map_reduce.messages.work import Rest
 
-# ----------------------------------------------------------------------
-# Tracks which records of its split an attempt maps, and gives some back for other attempts.
-#
-# The mapping thread takes records from an iterator in C. If the records are slow
-# (``jobs/scheduling/scheduler.py``), the watching thread can *give back* those that have not begun: it
-# takes all that are left from the same iterator, in one call into C code that nothing can
-# interrupt. So each record is taken by exactly one of the two threads, and the records given back
-# are the last ones. The mapping thread then sees the end of its stretch, and of its input. A lock
-# guards all other shared data; it is taken once for each stretch of records.
-#
-# **No slow record is mapped twice.** An attempt starts in the fastest way, for example by adding up
-# ints (``execution/map/collectors.py``). If a float comes, it starts over in the ordinary way. That costs almost
-# nothing if a record takes microseconds, but doubles the time of a simulation. So the pairs of the
-# first records are remembered, and of more records as long as these are slow
-# (:class:`Remembering`).
+LOOK_AFTER_S = 0.02
+"""An attempt that has mapped for less time cannot be judged yet."""
+
+STUCK_S = 0.1
+"""A record that takes longer is heavy, even after many light ones."""
+
+REST_S_MIN = 0.05
+"""Less work than this is not worth giving to another worker."""
 
 
-class _Read(NamedTuple):
+class _BatchPosition(NamedTuple):
     """The position in the split of a batch as it was read."""
 
     number: int  # of its first record
@@ -39,10 +40,10 @@ class _Read(NamedTuple):
     bytes_before: int
     bytes_in: int
 
-    def bytes_at(self, at: int) -> int:
+    def bytes_at(self, index: int) -> int:
         """The bytes of the split before this record. All records count as equally long."""
         size = self.bytes_in - self.bytes_before
-        return self.bytes_before + size * at // max(1, self.records)
+        return self.bytes_before + size * index // max(1, self.records)
 
 
 class RecordRange(NamedTuple):
@@ -52,7 +53,7 @@ class RecordRange(NamedTuple):
     batch: Batch
     start: int
     end: int
-    read: _Read
+    read: _BatchPosition
 
     @property
     def number(self) -> int:
@@ -61,7 +62,7 @@ class RecordRange(NamedTuple):
 
 
 class Remainder:
-    """The rest of a stretch: records still to be taken, and those given back."""
+    """The rest of a range: records still to be taken, and those given back."""
 
     __slots__ = ("given_back", "values")
 
@@ -75,38 +76,31 @@ class Remainder:
 
 NOTHING_LEFT = Remainder(iter([]))
 
-LOOK_AFTER_S = 0.02
-"""An attempt that has mapped for less time cannot be judged yet."""
-
-STUCK_S = 0.1
-"""A record that takes longer is heavy, even after many light ones."""
-
-REST_S_MIN = 0.05
-"""Less work than this is not worth giving to another worker."""
-
 
 def is_heavy(
-    spent_s: float, begun: int, left: float, patience_s: float, at_hand_s: float = 0.0
+    spent_s: float, started: int, left: float, patience_s: float, at_hand_s: float = 0.0
 ) -> bool:
     """Whether an attempt should give back the records that it has not begun.
 
     Args:
         spent_s: since it began the first one.
-        begun: records that it has begun.
+        started: records that it has begun.
         left: remaining records, as far as known.
         patience_s: for a record; infinite if the attempt must keep them all.
         at_hand_s: since it began the last one.
     """
-    if not begun or not left or spent_s < LOOK_AFTER_S:
+    if not started or not left or spent_s < LOOK_AFTER_S:
         return False
-    record_s = spent_s / begun
+    record_s = spent_s / started
     if at_hand_s >= STUCK_S:
         record_s = max(record_s, at_hand_s)
     return record_s > patience_s and left * record_s >= REST_S_MIN
 
 
 class Extent:
-    """The records first … last - 1 of a split, or all from the first on.
+    """The records of a split that an attempt maps: first … last - 1, or all from the first on.
+
+    The watcher thread calls :meth:`give_back`, and the mapping thread all other methods.
 
     Args:
         patience_s: the average time for a record; slower ones are given back.
@@ -126,16 +120,14 @@ class Extent:
         self._patience_s = patience_s
         self._size_bytes = size_bytes
         self._lock = threading.Lock()
-        self._made_s = time.monotonic()
+        self._created_s = time.monotonic()
         self._first_bytes = 0  # of the split, before the first record
         self._part: RecordRange | None = None  # the part that is being mapped
         self._left = NOTHING_LEFT  # its remaining records
-        self._began_s = 0.0  # when its first record began
+        self._start_s = 0.0  # when its first record began
         self._since_s: float | None = None  # since when it is mapped; None while more is read
         self._spent_s = 0.0  # time spent on mapping before that
-        self._seen = 0, 0.0  # records begun at the last look, and since when
-
-    # ------------------------------------------------------------------ the thread that maps
+        self._last_check = 0, 0.0  # records begun at the last check, and since when
 
     def parts(self, batches: Iterator[Batch], pace: Pace | None = None) -> Iterator[RecordRange]:
         """Yield the extent's records, for a first or later pass over the split.
@@ -148,7 +140,7 @@ class Extent:
         for batch in batches:
             if self._last is not None and number >= self._last:
                 return  # one batch late, so that the reader of the batches also sees their end
-            read = _Read(number, len(batch.values), bytes_in, batch.bytes_in)
+            read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in)
             number, bytes_in = number + read.records, batch.bytes_in
             start = max(0, self._first - read.number)
             end = (
@@ -161,14 +153,14 @@ class Extent:
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
                 start = cut
 
-    def _cut(self, batch: Batch, read: _Read, start: int, end: int) -> Batch:
+    def _cut(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
         if (start, end) == (0, read.records) and not self._first_bytes:
             return batch
-        some = slice(start, end)
-        positions, keys, values = batch.positions[some], batch.keys[some], batch.values[some]
+        wanted = slice(start, end)
+        positions, keys, values = batch.positions[wanted], batch.keys[wanted], batch.values[wanted]
         bytes_in = read.bytes_at(end) - self._first_bytes
-        told = batch.path, batch.number, batch.unit
-        return Batch(positions, keys, values, bytes_in, *told)
+        source = batch.path, batch.number, batch.unit
+        return Batch(positions, keys, values, bytes_in, *source)
 
     def enter(self, part: RecordRange, left: Remainder) -> bool:
         """Start these records. Returns False if they were given back while they were read."""
@@ -177,9 +169,9 @@ class Extent:
                 return False
             self._since_s = time.monotonic()
             if self._part is None:
-                self._began_s, self._spent_s = self._since_s, 0.0
+                self._start_s, self._spent_s = self._since_s, 0.0
             self._part, self._left = part, left
-            self._seen = -1, 0.0
+            self._last_check = -1, 0.0
             return True
 
     def position(self) -> int:
@@ -204,7 +196,7 @@ class Extent:
     def paused(self) -> Iterator[None]:
         """Inside the ``with`` block, time counts for no record, and nothing is given back."""
         with self._lock:
-            maps = self._since_s is not None
+            was_mapping = self._since_s is not None
             if self._since_s is not None:
                 self._spent_s += time.monotonic() - self._since_s
                 self._since_s = None
@@ -212,16 +204,14 @@ class Extent:
             yield
         finally:
             with self._lock:
-                if maps:
+                if was_mapping:
                     self._since_s = time.monotonic()
-                    self._seen = -1, 0.0
+                    self._last_check = -1, 0.0
 
     def close(self) -> None:
         """Note that nothing is being mapped, so that nothing can be given back."""
         with self._lock:
             self._part = self._since_s = None
-
-    # ------------------------------------------------------------------ the thread that watches
 
     def give_back(self, now_s: float) -> Rest | None:
         """Give back the records that have not begun, if that is worthwhile. Returns them.
@@ -233,27 +223,27 @@ class Extent:
             if part is None or self._since_s is None:
                 return None
             read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
-            begun = read.number + taken - self._first
+            started = read.number + taken - self._first
             end = part.end if self._last is None else min(part.end, self._last - read.number)
-            left = end - taken + self._unread(read)
-            if self._seen[0] != begun:
-                self._seen = begun, now_s
-            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._seen[1]
-            if not is_heavy(spent_s, begun, left, self._patience_s, at_hand_s):
+            left = end - taken + self._estimate_unread(read)
+            if self._last_check[0] != started:
+                self._last_check = started, now_s
+            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._last_check[1]
+            if not is_heavy(spent_s, started, left, self._patience_s, at_hand_s):
                 return None
-            self._left.given_back += len(list(self._left.values))  # in one C call: see above
+            self._left.given_back += len(list(self._left.values))  # atomic: one call into C
             taken = part.start + len(part.batch.values) - self._left.given_back
             self._last = read.number + taken
             self.rest = Rest(
                 first=self._last,
                 known=read.number + part.end,
                 kept_bytes=read.bytes_at(taken) - self._first_bytes,
-                record_s=spent_s / begun,
-                read_s=max(0.0, self._began_s - self._made_s),
+                record_s=spent_s / started,
+                read_s=max(0.0, self._start_s - self._created_s),
             )
             return self.rest
 
-    def _unread(self, read: _Read) -> float:
+    def _estimate_unread(self, read: _BatchPosition) -> float:
         """About how many unread records follow within the extent."""
         if self._last is not None or not read.bytes_in:
             return 0.0

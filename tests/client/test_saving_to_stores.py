@@ -15,8 +15,6 @@ from loopback_only import loopback_only, refusing
 from store_servers import SECRET, S3Server, nothing_kept, s3_server
 
 from map_reduce.client.results import object_store
-from map_reduce.client.results import object_store
-from map_reduce.client.results import save as saving
 from map_reduce.client.results.destinations import place_of
 from map_reduce.client.results.save import save
 from map_reduce.errors import OutputError

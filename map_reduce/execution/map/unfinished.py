@@ -1,7 +1,8 @@
 """Keeps values that map can still change out of a combiner and out of a spill.
 
-A value is *unfinished* while user code holds a reference to it (``execution/shuffle/references.py``). It stays in
-memory as an object. So do the later values of its key, since a key's values have to stay in order.
+A value is *unfinished* while user code holds a reference to it (``shuffle/references.py``). It
+stays in memory as an object. So do the later values of its key, since a key's values have to stay
+in order.
 
 Some values are unfinished for ever, such as the rows of a lookup table that map returns again and
 again. If keeping them would defeat the spill, they are spilled too, and a :class:`ChangeDetector`
@@ -17,8 +18,10 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.shuffle.keys import Groups, form_of
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import form_of
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.references import (
     can_change,
@@ -107,14 +110,14 @@ class ChangeDetector:
         """Watch those objects in the values that user code holds, and forget released ones.
 
         Raises:
-            Stopped: see :meth:`check`.
+            UserCodeFailure: see :meth:`check`.
         """
         self.check()
         self._objects = externally_referenced(chain(self._objects, values))
         self._checksums = list(map(_checksum, self._objects))
 
     def check(self) -> None:
-        """Raise Stopped if a watched object has changed."""
+        """Raise UserCodeFailure if a watched object has changed."""
         for watched, checksum in zip(self._objects, self._checksums, strict=True):
             if _checksum(watched) != checksum:
                 raise Stopped(

@@ -1,15 +1,27 @@
-"""Writes the results of a reduce task."""
+"""Writes the results of a reduce task.
+
+Results are written in parts of limited size::
+
+    ┌ part ─────────────────────┐┌ part ─────────────────────┐┌ …
+    │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
+    └───────────────────────────┘└───────────────────────────┘└ …
+
+A pickle marks its own end, so the parts simply follow one another, and a reader
+(``client/results/``) holds one at a time. Few results form one part, which is sent in the
+outcome itself. More go to a file as they are made.
+"""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from map_reduce.errors import MapReduceError, ReduceError
-from map_reduce.execution.failures import Stopped, shown
-from map_reduce.execution.functions import Form, Formatted, Packing
+from map_reduce.execution.error_text import shown
+from map_reduce.execution.failures import Stopped
+from map_reduce.execution.reduce.formatting import Form, Formatted, Packing
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
     at_a_time,
@@ -25,18 +37,6 @@ from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import packer
 from map_reduce.writers.text import encoded as bytes_of_lines
 from map_reduce.writers.text import line_of
-
-# ----------------------------------------------------------------------
-# Writes the results of a reduce task, in parts of limited size.
-#
-#     ┌ part ─────────────────────┐┌ part ─────────────────────┐┌ …
-#     │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
-#     └───────────────────────────┘└───────────────────────────┘└ …
-#
-# A pickle marks its own end, so the parts simply follow one another, and a reader
-# (``client/handle.py``) holds one at a time. Few results form one part, which is sent in the
-# outcome itself. More go to a file as they are made.
-
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -56,7 +56,7 @@ class ResultWriter:
         digests: whether to compute that file's digest.
     """
 
-    nothing = dump_lists([], [])
+    EMPTY_OUTPUT = dump_lists([], [])
     """The bytes if there are no results."""
 
     def __init__(self, path: Path, *, digests: bool = True) -> None:
@@ -83,7 +83,7 @@ class ResultWriter:
         """Write all results that are held.
 
         Raises:
-            Stopped: a result does not pickle; the error names its key and type.
+            UserCodeFailure: a result does not pickle; the error names its key and type.
         """
         keys, values = self.keys, self.values
         first = 0
@@ -100,19 +100,19 @@ class ResultWriter:
         held. Raises as :meth:`flush`."""
         self.flush()
         for data, records in parts:
-            self._put(data)
+            self._append(data)
             self.records += records
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
         try:
-            data = self._encoded(keys, values)
+            data = self._encode(keys, values)
         except MemoryError:
             raise
         except Exception as error:  # a user's __reduce__ can raise anything
-            raise _unpicklable(keys, values, error) from error
-        self._put(data)
+            raise _explain_unpicklable(keys, values, error) from error
+        self._append(data)
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         self.bytes += len(data)
         if self._file is None:
             if self.bytes <= INLINE_BYTES_MAX:
@@ -124,19 +124,19 @@ class ResultWriter:
         if self._digest is not None:
             self._digest.update(data)
 
-    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return dump_lists(keys, values, apart=1)
 
     def finish(self) -> OutputPart:
         """Write the rest. If there is a file, the part's ref has no name: the node adds it.
 
         Raises:
-            Stopped: as :meth:`flush`.
+            UserCodeFailure: as :meth:`flush`.
             OSError: the file cannot be written.
         """
         self.flush()
         if self._file is None:
-            inline = self._inline or self.nothing
+            inline = self._inline or self.EMPTY_OUTPUT
             self.bytes = len(inline)
             return OutputPart(self.records, inline, None)
         self._file.close()
@@ -149,14 +149,14 @@ class ResultWriter:
             self._file.close()
 
 
-def _unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
+def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
     for key, value in zip(keys, values, strict=True):
-        if why := pickles(value):
+        if reason := pickles(value):
             return Stopped(
                 ReduceError,
                 f"from reduce, for key {shown(key)}: {shown(value)}",
                 f"reduce returned a {type(value).__name__}, which cannot be sent to "
-                f"another process ({why}); return plain data, such as a number, a str, "
+                f"another process ({reason}); return plain data, such as a number, a str, "
                 "a list or a dict",
                 unpicklable=True,
             )
@@ -166,7 +166,7 @@ def _unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stoppe
 class TextWriter(ResultWriter):
     """A ResultWriter whose values are the text of each key in turn."""
 
-    nothing = b""
+    EMPTY_OUTPUT = b""
 
     def __init__(
         self, path: Path, form: Form, packing: Packing = "", *, digests: bool = True
@@ -195,21 +195,21 @@ class TextWriter(ResultWriter):
     def flush(self) -> None:
         super().flush()
         if self._texts:
-            self._put(b"".join(self._texts))
+            self._append(b"".join(self._texts))
             self.records += self._keys_of_texts
             self._texts.clear()
             self._keys_of_texts = 0
 
-    def _encoded(self, keys: list[Any], values: list[Any]) -> bytes:
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return bytes_of_lines(values)
 
-    def _put(self, data: bytes) -> None:
-        super()._put(data if self._packer is None else self._packer.compress(data))
+    def _append(self, data: bytes) -> None:
+        super()._append(data if self._packer is None else self._packer.compress(data))
 
     def finish(self) -> OutputPart:
         self.flush()
         if self._packer is not None:
-            super()._put(self._packer.flush())
+            super()._append(self._packer.flush())
         part = super().finish()
         return OutputPart(part.records, part.inline, part.ref, self._form, self._packing)
 
@@ -219,14 +219,18 @@ class TableWriter(ResultWriter):
     of each column is known."""
 
     def finish(self) -> OutputPart:
-        """See ResultWriter. Also raises Stopped if the results have no common columns."""
-        from map_reduce.writers.arrow import table_of
-        from map_reduce.writers.parquet import write_parquet
+        """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
+        from map_reduce.writers.arrow import table_of  # late: few jobs need it
+        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
-        made = super().finish()
+        pickled_part = super().finish()
 
         def tables() -> Iterator[Any]:
-            with io.BytesIO(made.inline) if made.ref is None else open(self._path, "rb") as file:
+            with (
+                io.BytesIO(pickled_part.inline)
+                if pickled_part.ref is None
+                else open(self._path, "rb") as file
+            ):
                 while file.tell() < size:
                     yield table_of(*load(file, "the results"))
 
@@ -241,13 +245,13 @@ class TableWriter(ResultWriter):
         if self.bytes <= INLINE_BYTES_MAX:
             data = self._path.read_bytes()
             self._path.unlink()
-            return OutputPart(made.records, data, None, "parquet")
+            return OutputPart(pickled_part.records, data, None, "parquet")
         digest = new_digest()
         with open(self._path, "rb") as file:
             while data := file.read(PIECE_BYTES):
                 digest.update(data)
         ref = BlockRef("", self.bytes, digest.digest())
-        return OutputPart(made.records, b"", ref, "parquet")
+        return OutputPart(pickled_part.records, b"", ref, "parquet")
 
 
 def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
@@ -259,33 +263,24 @@ def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter
     return ResultWriter(path, digests=digests)
 
 
-# ----------------------------------------------------------------------
-# Results as lines, written by compiled code.
-#
-# The format "lines" is for many results, so there are few steps for each key: reduce is called, and
-# compiled code checks its lines and adds them to the text. ``writers/text.py`` does the same for one key
-# and explains errors. Tests compare both.
+def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:
+    """Write the results of these keys in the format "lines". Needs the compiled part.
 
+    This format is for many results, so there are few steps for each key: compiled code checks its
+    lines and adds them to the text. ``writers/text.py`` does the same for one key, and explains
+    errors. Tests compare both.
 
-def write_lines(
-    reduce: Callable[[Any, Any], Any],
-    taken: Iterator[Any],
-    lists: list[Any],
-    results: TextWriter,
-) -> None:
-    """Reduce all keys. Needs the compiled part.
-
-    Args:
-        taken: yields the keys in turn, one before each call of ``reduce``.
-        lists: the values of each key.
+    Returns:
+        The number of results.
 
     Raises:
-        Exception: whatever reduce or the format raises for the last key taken.
+        Exception: whatever the iterator raises, or the format for the last result.
     """
     assert compiled is not None
-    line, made, add_lines = line_of("lines"), bytearray(), compiled.add_lines
-    for key, values in zip(taken, lists, strict=True):
-        result = reduce(key, values)
-        if not add_lines(made, result):  # it is not plain, or does not fit
-            made += bytes_of_lines([line(key, read_iterator(result))])
-    results.add(len(lists), made)
+    format_line, text, add_lines = line_of("lines"), bytearray(), compiled.add_lines
+    count = 0
+    for count, result in enumerate(results, 1):
+        if not add_lines(text, result):  # it is not plain, or does not fit
+            text += bytes_of_lines([format_line(keys[count - 1], read_iterator(result))])
+    writer.add(count, text)
+    return count

@@ -15,12 +15,12 @@ which is enough for str, bytes and everything built from them. These problems re
     type with object's own __hash__   equal copies hash differently    BadKeyError, unless pickle
                                                                        gives back the same object
     other class, e.g. __hash__ by     cannot be seen from outside      the sums of hashes differ
-    hash((self.name, None))                                            (``execution/map/mapper.py``)
+    hash((self.name, None))                                            (``reduce/hash_check.py``)
 
-:func:`form_of` does this: it returns the key itself, or a *stand-in*, an object that replaces it.
-Two keys are the same exactly if their forms are equal, and a form's hash is the same in every
-process. A stand-in has the hash that the real object *would* have, so a stand-in inside a tuple
-does not change the tuple's hash.
+:func:`canonical_form` does this: it returns the key itself, or a *stand-in*, an object that
+replaces it. Two keys are the same exactly if their forms are equal, and a form's hash is the same
+in every process. A stand-in has the hash that the real object *would* have, so a stand-in inside a
+tuple does not change the tuple's hash.
 
 ``__hash__`` of user classes is trusted. The partition is ``hash((form,))`` modulo a prime, modulo
 the number of partitions. The tuple's hash mixes the bits: ints are their own hash, and keys that
@@ -30,22 +30,20 @@ which matter for floats. Both steps run as C code over whole lists: ``map(hash, 
 
 from __future__ import annotations
 
-import functools
 import pickle
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal
 from functools import lru_cache
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from numbers import Real
 from operator import is_
-from typing import Any, NamedTuple
+from typing import Any
 
-from map_reduce.errors import BadKeyError, MapReduceError
-from map_reduce.execution.failures import Stopped, frames_of, shown
+from map_reduce.errors import BadKeyError
 from map_reduce.pickling.markers import token_of
 from map_reduce.pickling.ownership import is_own
-from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.native import kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool))
 """Exact types whose values are their own form."""
@@ -65,10 +63,11 @@ one chooses partitions. Each later one divides keys that the earlier ones put in
 
 _INTS = frozenset((int, bool))
 _PROBE_OF_INTS = hash(1 << 80)
+
 _PROBE = hash(("map-reduce", "a", b"map-reduce", 1 << 80))
 """Differs in processes with another hash seed, and in builds of Python with other hashes."""
-_PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_OF_INTS))
 
+_PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_OF_INTS))
 _Rule = Callable[[Any], Any]
 
 
@@ -105,7 +104,7 @@ def form_of(key: Any) -> Any:
     kind = type(key)
     if kind in PLAIN:
         return key
-    return _rule_of(kind)(key)  # type: ignore[arg-type]  # types are hashable
+    return _choose_rule(kind)(key)  # type: ignore[arg-type]  # types are hashable
 
 
 def are_plain(keys: Collection[Any]) -> bool:
@@ -143,7 +142,7 @@ def is_of_plain_keys(fingerprint: int) -> bool:
 
 
 def partitions_of(hashes: Iterable[int], partitions: int, level: int = 0) -> list[int]:
-    """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hashes_of`.
+    """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hash_keys`.
 
     ``level``: how often the keys were divided before, 0 … ``len(PRIMES)`` - 1.
     """
@@ -152,22 +151,22 @@ def partitions_of(hashes: Iterable[int], partitions: int, level: int = 0) -> lis
 
 
 @lru_cache(maxsize=1024)
-def _rule_of(kind: type) -> _Rule:
+def _choose_rule(kind: type) -> _Rule:
     """The function that gives the form of a type's keys. Decided once for each type."""
     if kind in _CONSTANTS:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
     if issubclass(kind, type):
         return lambda key: StandIn(key, hash((key.__module__, key.__qualname__)))
-    made_by: Any = kind.__hash__
-    if made_by is tuple.__hash__:
+    hash_method: Any = kind.__hash__
+    if hash_method is tuple.__hash__:
         return _form_of_tuple
-    if made_by is frozenset.__hash__:
+    if hash_method is frozenset.__hash__:
         return _form_of_frozenset
-    if made_by is range.__hash__:
+    if hash_method is range.__hash__:
         return _form_of_range
-    if made_by is object.__hash__:
-        return _form_of_single
+    if hash_method is object.__hash__:
+        return _form_of_singleton
     if hasattr(kind, "__dataclass_fields__"):
         return _dataclass_rule(kind)
     return _form_of_other
@@ -192,7 +191,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
     # items before. Without recursion, since keys can be nested too deeply for that.
     levels: list[tuple[tuple[Any, ...], Iterator[Any], list[Any]]] = [(key, iter(key), [])]
     while True:
-        whole, parts, forms = levels[-1]
+        original, parts, forms = levels[-1]
         for part in parts:
             if type(part) is tuple:
                 levels.append((part, iter(part), []))
@@ -200,7 +199,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
             forms.append(form_of(part))
         else:
             levels.pop()
-            form = whole if all(map(is_, forms, whole)) else tuple(forms)
+            form = original if all(map(is_, forms, original)) else tuple(forms)
             if not levels:
                 return form
             levels[-1][2].append(form)
@@ -218,16 +217,16 @@ def _form_of_range(key: range) -> Any:
     return StandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
 
 
-def _form_of_single(key: Any) -> Any:
+def _form_of_singleton(key: Any) -> Any:
     """Return a stand-in for an object that each process has once, such as a ``ZoneInfo``."""
     if (token := token_of(key)) is not None:
         return StandIn(token, hash(token))
     try:
         pickled = pickle.dumps(key)
-        is_single = pickle.loads(pickled) is key
+        is_singleton = pickle.loads(pickled) is key
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
-        is_single = False
-    if is_single:
+        is_singleton = False
+    if is_singleton:
         return StandIn(pickled, hash(pickled))
     kind: Any = type(key)
     advice = "use a str, a number or a tuple as key"
@@ -265,138 +264,3 @@ def _dataclass_rule(kind: type) -> _Rule:
         return key if forms is values else StandIn((kind, forms), hash(forms))
 
     return form_of_dataclass
-
-
-# ----------------------------------------------------------------------
-# Grouping: the dict from keys to values that map and reduce fill pair by pair.
-
-
-class Groups(dict[Any, list[Any]]):
-    """Keys with their values, both in the order in which they came.
-
-    Filled by ``groups[key].append(value)``, which is as fast as with a defaultdict: only a new key
-    passes through :meth:`__missing__`, which checks it. Of equal keys, the first is kept.
-    """
-
-    __slots__ = ("irregular",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.irregular: dict[Any, list[Any]] = {}
-        """The values by form, for keys that are not their own form. The dict itself has the same
-        lists under the first such key. Through this, another NaN finds the first one's values."""
-
-    def __missing__(self, key: Any) -> list[Any]:
-        kind = type(key)
-        if kind not in PLAIN and not (kind is tuple and PLAIN.issuperset(map(type, key))):
-            form = form_of(key)
-            if form is not key:
-                if form not in self.irregular:
-                    self.irregular[form] = self[key] = []
-                return self.irregular[form]
-        values = self[key] = []
-        return values
-
-    def clear(self) -> None:
-        super().clear()
-        self.irregular.clear()
-
-    def take(self, keys: list[Any], counts: list[int] | None, values: list[Any]) -> None:
-        """Add the groups of another dict: for each key ``counts`` values, or one if that is None,
-        which follow one another in ``values``."""
-        if compiled is not None:
-            done = compiled.extend_lists(self, keys, counts, values)
-            if done is None:
-                return
-            values = values[done if counts is None else sum(counts[:done]) :]
-            keys, counts = keys[done:], counts and counts[done:]
-        if are_plain(keys) and self.keys().isdisjoint(keys):
-            taken = dict(zip(keys, _each(counts, values), strict=True))
-            if len(taken) == len(keys):  # no key occurs twice, so no look-up is needed
-                self.update(taken)
-                return
-        if counts is None:
-            for key, value in zip(keys, values, strict=True):
-                self[key].append(value)
-            return
-        for key, some in zip(keys, _each(counts, values), strict=True):
-            self[key].extend(some)
-
-    def fold(self, combine: Callable[[Any, list[Any]], Any], length_max: int) -> Iterable[Any]:
-        """Replace values by ``combine(key, values)`` if there are more than ``length_max``. Yields
-        each such key before the call, so that an error can name it."""
-        for key, values in self.items():
-            if len(values) > length_max:
-                yield key
-                values[:] = [combine(key, values[:])]
-
-
-def _each(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
-    """A new list of values for each key."""
-    if counts is None:
-        return [[value] for value in values]
-    return [values[first:last] for first, last in pairwise(chain((0,), accumulate(counts)))]
-
-
-# ----------------------------------------------------------------------
-# Keys whose own methods raise, during grouping, partitioning or sorting.
-#
-# This library compares and hashes keys far from the record that gave them. So an exception from a
-# key's ``__eq__``, ``__hash__`` or ``<`` can appear anywhere. It is recognised by its traceback:
-# the first function outside this library is one of these methods. Then the user's code is at fault.
-# If bad records can be left out, the record that gave the key is searched for (``execution/attempt.py``).
-
-
-_METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__"))
-
-
-class KeyMethod(NamedTuple):
-    """The method that raised, and the one or two keys of the call."""
-
-    name: str
-    keys: tuple[Any, ...]
-
-    def __str__(self) -> str:
-        kind = type(self.keys[0]).__qualname__
-        told = " and ".join(map(shown, self.keys))
-        return f"in {kind}.{self.name}, of keys of type {kind}: {told}"
-
-
-class KeyFault(Stopped):
-    """A key's own method raised, and the record that gave the key is unknown here."""
-
-    is_about_the_job = False
-
-    def __init__(
-        self, kind: type[MapReduceError], error: BaseException, method: KeyMethod, whence: str = ""
-    ) -> None:
-        self._given = kind, error, method
-        where = f"{method}{'; ' if whence else ''}{whence}"
-        super().__init__(kind, where, original=error)
-
-    @property
-    def keys(self) -> tuple[Any, ...]:
-        return self._given[2].keys
-
-    def told_from(self, whence: str) -> KeyFault:
-        """The same error, with the origin of the keys."""
-        return KeyFault(*self._given, whence)
-
-
-def method_of(error: BaseException) -> KeyMethod | None:
-    """The key's method that raised ``error``, or None."""
-    for frame, _ in frames_of(error.__traceback__):
-        code = frame.f_code
-        if code.co_filename == functools.__file__:  # of functools.total_ordering
-            continue
-        if code.co_name not in _METHODS or not code.co_argcount:
-            return None
-        given = (frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount])
-        return KeyMethod(code.co_name, tuple(given))
-    return None
-
-
-def fault_of(error: BaseException, kind: type[MapReduceError]) -> KeyFault | None:
-    """Turn the error into a KeyFault. Returns None if no method of a key raised it."""
-    method = method_of(error)
-    return None if method is None else KeyFault(kind, error, method)
