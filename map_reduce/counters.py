@@ -146,14 +146,14 @@ class Origin(NamedTuple):
     number: int | None
 
 
-Tell = Callable[[], Origin | None]
+OriginSource = Callable[[], Origin | None]
 """Returns the origin of the record that is being mapped; None if there is none."""
 
 
 _NO_ORIGIN = Origin("", 0)
 
 
-_origin_sources: AttemptLocal[Tell] = AttemptLocal(
+_origin_sources: AttemptLocal[OriginSource] = AttemptLocal(
     lambda: UserCodeError(
         "origin() was called in a thread that user code has started, and several records are being "
         "mapped in this process: call it in the thread that called map"
@@ -183,12 +183,12 @@ def origin() -> Origin:
     return place
 
 
-def telling(source: Tell) -> AbstractContextManager[Tell]:
+def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSource]:
     """Let :func:`origin` ask ``source``, in this thread and the threads that it has started."""
     return _origin_sources.bind(source)
 
 
-class Begun(NamedTuple):
+class TaskFunction(NamedTuple):
     """A map or reduce function that was set up for a single task.
 
     Attributes:
@@ -220,7 +220,7 @@ class PerTask:
                 gets its own folder.
         """
 
-    def begin(self) -> Begun:
+    def begin(self) -> TaskFunction:
         """Return the function for the next task. The previous task can have ended early."""
         raise NotImplementedError
 
@@ -245,11 +245,11 @@ class PlainSum(PerTask):
     def __call__(self, key: Any, values: Any) -> Any:
         return self.function(key, values)
 
-    def begin(self) -> Begun:
+    def begin(self) -> TaskFunction:
         """Return the function itself."""
-        return Begun(self.function, nothing_more)
+        return TaskFunction(self.function, no_final_pairs)
 
 
-def nothing_more() -> Iterable[tuple[Any, Any]]:
+def no_final_pairs() -> Iterable[tuple[Any, Any]]:
     """Return no pairs: the ``end`` of a function that keeps nothing for the end of its task."""
     return ()

@@ -14,7 +14,7 @@ from map_reduce import files
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
 from map_reduce.util.redaction import redact_links
-from map_reduce.writers.formats import BY_TASKS, check_format
+from map_reduce.writers.formats import TASK_FORMATS, check_format
 
 __all__ = ["Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
@@ -200,7 +200,7 @@ class Job(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.save_as:
-            check_format(self.save_as, BY_TASKS)
+            check_format(self.save_as, TASK_FORMATS)
         if not isinstance(self.options, Options):
             raise ConfigError(f"options is {shown(self.options)}; {_options_advice(self.options)}")
         if type(self.sort_values) is not bool and not callable(self.sort_values):

@@ -149,7 +149,7 @@ class Fields(_ConfiguredMap):
 
     Attributes:
         fields: the fields that make the key.
-        is_one: whether the key is a single field, and not a tuple.
+        is_single: whether the key is a single field, and not a tuple.
         value: the field for the value; None: the value is 1.
         is_number: whether the value must be a number.
     """
@@ -163,7 +163,7 @@ class Fields(_ConfiguredMap):
     ) -> None:
         several = isinstance(field, list | tuple)
         self.fields: tuple[Any, ...] = tuple(field) if several else (field,)  # type: ignore[arg-type]
-        self.is_one = not several
+        self.is_single = not several
         self.separator = separator
         self.value = value if number is None else number
         self.is_number = number is not None
@@ -196,7 +196,7 @@ class Fields(_ConfiguredMap):
                 return []
         values = [self._get_field(parts, record, field) for field in self.all]
         value = 1 if self.value is None else values.pop()
-        return [(values[0] if self.is_one else tuple(values), self._to_number(value))]
+        return [(values[0] if self.is_single else tuple(values), self._to_number(value))]
 
     def _get_field(self, parts: Any, record: Any, field: Field) -> Any:
         """Return a field of a record. Raises ValueError if there is no field of this number or

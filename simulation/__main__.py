@@ -15,7 +15,7 @@ from simulation import command
 from simulation.command import Case
 from simulation.ring import mutants
 from simulation.ring.explore import explore
-from simulation.ring.plan import RingPlan, Settings, draw_plan
+from simulation.ring.plan import RingPlan, RingRunSettings, draw_plan
 from simulation.ring.run import run_plan
 from simulation.ring.small_ring import SmallRing
 from simulation.ring.world import in_ring_order
@@ -26,7 +26,7 @@ COMMAND = "python -m simulation"
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return 1 if a seed failed."""
     flags = _parser().parse_args(arguments)
-    settings = Settings(
+    settings = RingRunSettings(
         seed=flags.seed,
         members=flags.members,
         placed=min(flags.placed, flags.members),
@@ -111,8 +111,10 @@ def _explore(flags: argparse.Namespace) -> int:
     return 1 if findings.wrong else 0
 
 
-def _case(settings: Settings, seed: int, flags: argparse.Namespace) -> Case[RingPlan]:
-    seeded = Settings.thousand_members(seed) if flags.thousand else replace(settings, seed=seed)
+def _case(settings: RingRunSettings, seed: int, flags: argparse.Namespace) -> Case[RingPlan]:
+    seeded = (
+        RingRunSettings.thousand_members(seed) if flags.thousand else replace(settings, seed=seed)
+    )
     run = partial(run_plan, seeded, readable=flags.trace)
     return Case(f"{COMMAND} {seeded.flags()}", draw_plan(seeded), run)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from map_reduce.testing.simulator.plan import Act
-from map_reduce.testing.simulator.world import Draws, Network, World
+from map_reduce.testing.simulator.plan import PlanEvent
+from map_reduce.testing.simulator.world import Network, RandomStream, World
 
 STORM_DELAY_US = (200, 700_000)
 STORM_LOSS = 0.25
@@ -14,16 +14,16 @@ class StormyNetwork(Network):
     """A network with storms and splits, and connections that are cut in one direction. Clients have
     number -1 and are never cut off."""
 
-    def __init__(self, draws: Draws) -> None:
+    def __init__(self, draws: RandomStream) -> None:
         super().__init__(draws)
         self._splits: list[frozenset[int]] = []
         self._storms = 0
 
     def deafen(self, sender: int, receiver: int) -> None:
-        self._deaf.append((sender, receiver))
+        self._cut_links.append((sender, receiver))
 
     def undeafen(self, sender: int, receiver: int) -> None:
-        self._deaf.remove((sender, receiver))
+        self._cut_links.remove((sender, receiver))
 
     def split(self, part: frozenset[int]) -> None:
         self._splits.append(part)
@@ -42,17 +42,17 @@ class StormyNetwork(Network):
         self._splits.clear()
         self._storms = 0
 
-    def fate(self, sender: int, receiver: int) -> tuple[int, ...]:
+    def draw_delays(self, sender: int, receiver: int) -> tuple[int, ...]:
         if sender == receiver or not (self._splits or self._storms):
-            return super().fate(sender, receiver)
+            return super().draw_delays(sender, receiver)
         apart = min(sender, receiver) >= 0 and any(
             (sender in part) != (receiver in part) for part in self._splits
         )
-        if apart or (sender, receiver) in self._deaf:
+        if apart or (sender, receiver) in self._cut_links:
             return ()
         draws = self._draws
         if not self._storms:
-            return super().fate(sender, receiver)
+            return super().draw_delays(sender, receiver)
         if draws.chance(STORM_LOSS):
             return ()
         delay_us = draws.heavy_tailed(*STORM_DELAY_US)
@@ -61,7 +61,7 @@ class StormyNetwork(Network):
         return (delay_us,)
 
 
-def inject_fault(world: World, act: Act) -> bool:
+def inject_fault(world: World, act: PlanEvent) -> bool:
     """Carry out an act that any world knows; return False for other kinds."""
     network = world.network
     assert isinstance(network, StormyNetwork)

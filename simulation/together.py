@@ -41,14 +41,20 @@ from map_reduce.messages.records import GetReplica, Replica, ReplicaIs
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Acceptor, Persist, Proposer, ReplicaEffect
 from map_reduce.records.record import Birth
-from map_reduce.records.repair import RecordCare
+from map_reduce.records.repair import RecordRepair
 from map_reduce.ring.lookup import lookup
-from map_reduce.server.handlers import answers_about_records
+from map_reduce.server.handlers import record_handlers
 from map_reduce.testing.simulator.cluster import SimulatedCluster
 from map_reduce.testing.simulator.driver import VirtualDriver
-from map_reduce.testing.simulator.node import JobService
-from map_reduce.testing.simulator.plan import Act, JobPlan
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, VirtualProcess, in_silence
+from map_reduce.testing.simulator.node import SimulatedJobService
+from map_reduce.testing.simulator.plan import JobPlan, PlanEvent
+from map_reduce.testing.simulator.world import (
+    SECOND_US,
+    Host,
+    RandomStream,
+    VirtualProcess,
+    silenced_log,
+)
 from map_reduce.transport import Ask, Procedure, refusal, translated
 from map_reduce.transport.effects import AskAll, Sleep
 from simulation import command
@@ -60,9 +66,9 @@ from simulation.blocks.user import BlockUser, read_from_ring
 from simulation.blocks.world import BlockWorld
 from simulation.command import Case
 from simulation.jobs.checks import CheckedCluster
-from simulation.jobs.work import MadeUpWork
+from simulation.jobs.work import SyntheticWork
 from simulation.records.world import RepairedReplica, refuse_effect
-from simulation.ring.plan import Kind
+from simulation.ring.plan import RingActKind
 from simulation.verdict import Verdict
 
 COMMAND = "python -m simulation.together"
@@ -77,31 +83,35 @@ JOB_S_MAX = 120
 """The job must end so soon after the last fault."""
 
 WEIGHTED_FAULTS: tuple[str, ...] = (
-    *[Kind.CRASH] * 3,
+    *[RingActKind.CRASH] * 3,
     *[BlockKind.LOSE] * 3,
-    *[Kind.LEAVE] * 2,
-    *[Kind.PAUSE] * 3,
-    Kind.DEAFEN,
-    Kind.STORM,
+    *[RingActKind.LEAVE] * 2,
+    *[RingActKind.PAUSE] * 3,
+    RingActKind.DEAFEN,
+    RingActKind.STORM,
 )
 
 
 def draw_plan(seed: int) -> BlockPlan:
     """Draw some faults of a settled ring, with time to recover from each."""
-    draws = Draws(seed, "together")
+    draws = RandomStream(seed, "together")
     nodes = draws.within(5, 7)
     persistent = frozenset(node for node in range(nodes) if draws.chance(0.5))
-    acts: list[Act] = []
+    acts: list[PlanEvent] = []
     at_us = draws.within(SECOND_US, 4 * SECOND_US)
     for _ in range(draws.within(0, 3)):
         kind, node = draws.one_of(WEIGHTED_FAULTS), draws.below(nodes)
         duration_us = draws.heavy_tailed(SECOND_US // 5, 12 * SECOND_US)
-        parties = {Kind.DEAFEN: (node, (node + 1) % nodes), Kind.STORM: ()}
-        node_ends = kind in (Kind.CRASH, Kind.LEAVE, BlockKind.LOSE)
-        acts.append(Act(at_us, kind, parties.get(kind, (node,)), 0 if node_ends else duration_us))
+        parties = {RingActKind.DEAFEN: (node, (node + 1) % nodes), RingActKind.STORM: ()}
+        node_ends = kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE)
+        acts.append(
+            PlanEvent(at_us, kind, parties.get(kind, (node,)), 0 if node_ends else duration_us)
+        )
         if node_ends and draws.chance(0.7):
             others = tuple(other for other in range(nodes) if other != node)
-            acts.append(Act(at_us + duration_us + SECOND_US, Kind.JOIN, (node, *others)))
+            acts.append(
+                PlanEvent(at_us + duration_us + SECOND_US, RingActKind.JOIN, (node, *others))
+            )
         at_us += draws.within(25 * SECOND_US, 35 * SECOND_US)
     return BlockPlan(seed, nodes, REPLICAS, persistent, False, tuple(acts), at_us)
 
@@ -113,22 +123,22 @@ class WholeNode(BlockProcess):
 
     def __init__(self, world: WholeWorld, number: int, incarnation: int) -> None:
         super().__init__(world, number, incarnation)
-        me, draws = self.ring.me, Draws(world.settings.seed, f"whole {number}.{incarnation}")
+        me, draws = self.ring.me, RandomStream(world.settings.seed, f"whole {number}.{incarnation}")
         self.disk.identity = self.disk.identity or incarnation
         self.replica = Replica(me.address, self.disk.identity)
         self._acceptor = Acceptor(self.replica, self.disk.records.values())
         self.driver = VirtualDriver(self, Proposer(me), self, draws)
-        self._record_answers = answers_about_records(self._keep_record, self.repair.deletions)
-        self._care = RecordCare(
+        self._record_answers = record_handlers(self._keep_record, self.repair.deletions)
+        self._care = RecordRepair(
             carry_out=refuse_effect,
             own=RepairedReplica(self._acceptor),
             ring=lambda: self.ring.members() or (),
             clock=world,
             members_max=REPLICAS,
             gone_after_s=GONE_AFTER_S,
-            dice=random.Random(draws.below(1 << 30)),
+            rng=random.Random(draws.below(1 << 30)),
         )
-        self.jobs = JobService(
+        self.jobs = SimulatedJobService(
             world.cluster, self, self.driver, draws, SLOTS, self.nodes, self.store
         )
         world.begin(self, self._repair_records())
@@ -153,7 +163,7 @@ class WholeNode(BlockProcess):
     def remains_of_job(self, job_id: str) -> list[str]:
         """Return the names of all that this node has of a job."""
         remains = [name for name in self.disk.files if names.job_of(name) == job_id]
-        records = self._acceptor.all_held()
+        records = self._acceptor.all_entries()
         remains += [
             record.name for record in records if record.state is not None and not record.buried_s
         ]
@@ -235,12 +245,12 @@ class WholeRun(BlockRun):
     """One running plan."""
 
     def __init__(self, plan: BlockPlan, readable: bool) -> None:
-        draws = Draws(plan.seed, "one job")
+        draws = RandomStream(plan.seed, "one job")
         splits, heavy, mixed = draws.within(1, 20), draws.chance(0.5), draws.chance(0.25)
         self._job = JobPlan(
             plan.seed, False, plan.nodes, SLOTS, splits, True, 0.0, 0.0, (), mixed, heavy
         )
-        self._work = MadeUpWork()
+        self._work = SyntheticWork()
         self._cluster = CheckedCluster(cast("Any", None), self._work, heavy=heavy, backups=True)
         super().__init__(plan, WholeWorld(plan, self._cluster, readable=readable))
         self.world: WholeWorld
@@ -353,7 +363,7 @@ class WholeRun(BlockRun):
 
 def run_plan(plan: BlockPlan, *, readable: bool = False) -> Verdict:
     """Run the plan and return the judges' verdict."""
-    with in_silence():
+    with silenced_log():
         return WholeRun(plan, readable).carry_out()
 
 

@@ -25,7 +25,7 @@ import signal
 import subprocess
 import time
 
-from map_reduce.blocks.anti_entropy import answer_comparison, difference
+from map_reduce.blocks.anti_entropy import answer_comparison, compare_arc
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.messages import BlockRef, CompareArc, Message
@@ -40,7 +40,7 @@ from map_reduce.messages.identifiers import (
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
-from map_reduce.session.node_process import this_program
+from map_reduce.session.node_process import program_command
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
@@ -99,7 +99,7 @@ def measure_ring(nodes: int, total_mb: int, block_kb: int) -> None:
         addresses.remove(victim.address)
         report("killed", await_copies(entry, expected := copies(addresses, blocks)), lost_mb)
 
-        command = [*this_program(), "node", "--slots", "1"]
+        command = [*program_command(), "node", "--slots", "1"]
         with subprocess.Popen(
             [*command, "--join", str(entry)], stdout=subprocess.PIPE, text=True
         ) as joiner:
@@ -144,7 +144,7 @@ def measure_comparison(count: int) -> None:
             return reply
 
         start_s = time.perf_counter()
-        differences = perform(difference(peer, everything, inventory), ask)
+        differences = perform(compare_arc(peer, everything, inventory), ask)
         seconds = time.perf_counter() - start_s
         assert len(differences.only_here) == differing
         print(

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable
 
 from map_reduce import ServerInterface
-from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start
+from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start
 from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots
 from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
@@ -160,7 +160,7 @@ class Measured:
             flush=True,
         )
 
-    def _until(self, effects: deque[Effect], stop: Callable[[Start], bool]) -> float:
+    def _until(self, effects: deque[SchedulerEffect], stop: Callable[[Start], bool]) -> float:
         """Return the processor time until ``stop`` is true for an order, or until the end."""
         begun_s = time.process_time()
         while effects:
@@ -179,7 +179,7 @@ class Measured:
                 self.finished = True
         return time.process_time() - begun_s
 
-    def _order(self, start: Start) -> list[Effect]:
+    def _order(self, start: Start) -> list[SchedulerEffect]:
         """Send an order, and report that the attempt has begun and ended."""
         order = StartAttempt(
             start.attempt, 1, ME.address, self.spec.functions, start.work, 60.0, start.careful

@@ -28,10 +28,10 @@ from lib import measure, words
 from lib.namespaces import Host, network
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.files import Files
-from map_reduce.session.node_process import this_program
+from map_reduce.session.node_process import program_command
 
 NODES = 3
-NODE = this_program()
+NODE = program_command()
 PORTS = {"as it is": 9000, "deflated": 9001}
 END_S_MAX = 30.0
 

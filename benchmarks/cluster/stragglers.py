@@ -26,7 +26,7 @@ from typing import Any
 
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.client.cluster.status import cluster_status
-from map_reduce.session.node_process import NodeLaunch, NodeProcess, end_all
+from map_reduce.session.node_process import NodeLaunch, NodeProcess, terminate_all
 
 SLOW = "MAP_REDUCE_BENCHMARK_SLOW_NODE"
 FACTOR = 10
@@ -56,12 +56,12 @@ def main() -> None:
             measure(server, f"{TASKS_PER_SLOT} tasks a slot", many, options.task_s, options.rounds)
             measure(server, "4 tasks a slot", few, options.task_s / 2, options.rounds)
     finally:
-        end_all([node.process for node in nodes])
+        terminate_all([node.process for node in nodes])
 
 
 def ring(size: int) -> list[NodeProcess]:
     """Start a ring of nodes; the last one is slow."""
-    first = NodeLaunch(slots=1, output=subprocess.DEVNULL).await_up()
+    first = NodeLaunch(slots=1, output=subprocess.DEVNULL).await_ready()
     rest = [
         NodeLaunch(
             slots=1,
@@ -71,7 +71,7 @@ def ring(size: int) -> list[NodeProcess]:
         )
         for number in range(1, size)
     ]
-    nodes = [first, *(launch.await_up() for launch in rest)]
+    nodes = [first, *(launch.await_ready() for launch in rest)]
     deadline_s = time.monotonic() + 60
     while len(cluster_status(str(first.address)).nodes) < size:
         if time.monotonic() > deadline_s:

@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.client.cluster.ring_formatting import report_text
-from map_reduce.client.cluster.ring_report import RingReport, report_of_ring
+from map_reduce.client.cluster.ring_formatting import format_ring_report
+from map_reduce.client.cluster.ring_report import RingReport, collect_ring_report
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
-from map_reduce.session.cluster import Access, connect
-from map_reduce.session.node_process import this_program
+from map_reduce.session.cluster import Session, connect
+from map_reduce.session.node_process import program_command
 from map_reduce.transport.pyro import PyroTransport
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -111,7 +111,7 @@ class Cluster:
     def command(self, *arguments: str, check: bool = True) -> str:
         """Run ``map-reduce …`` on this machine. Raises AssertionError as :func:`docker`."""
         done = subprocess.run(
-            [*this_program(), *arguments],
+            [*program_command(), *arguments],
             capture_output=True,
             text=True,
             env=self.environ,
@@ -156,7 +156,7 @@ class Cluster:
     def address(self, number: int) -> str:
         return str(self.inspect(self.container(number)).address)
 
-    def access(self, addresses: Sequence[Address]) -> Access:
+    def access(self, addresses: Sequence[Address]) -> Session:
         """Return a client's access to the cluster; the caller closes it. Raises NoNodeError."""
         transport = PyroTransport(credentials(self.certs))
         try:
@@ -169,7 +169,7 @@ class Cluster:
         """Ask all nodes for the state of the ring. Raises NoNodeError, ClusterError."""
         access = self.access(addresses)
         try:
-            return report_of_ring(access, addresses)
+            return collect_ring_report(access, addresses)
         finally:
             access.close()
 
@@ -191,7 +191,7 @@ class Cluster:
             else:
                 if has_copies(report, addresses):
                     return
-                last = report_text(report)
+                last = format_ring_report(report)
             if time.monotonic() > until_s:
                 raise ClusterError(f"not within {within_s:g} s: all copies are made\n{last}")
             never.wait(POLL_S)

@@ -18,15 +18,15 @@ from typing import Any
 
 from faults import pausing_job
 from faults.pausing_job import PausePoints
-from map_reduce.blocks.anti_entropy import difference
+from map_reduce.blocks.anti_entropy import compare_arc
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.cli.status import status_text
-from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.testing import ChaosCluster, ChaosNode
 from map_reduce.transport.peers import perform
 
@@ -227,7 +227,7 @@ class KillRunner:
         job = None if self._running is None else self._running.job
         lines = [problem, "", *self._cluster.story, ""]
         probes: list[tuple[str, Callable[[], object]]] = [
-            ("the ring", lambda: report_text(self._cluster.report())),
+            ("the ring", lambda: format_ring_report(self._cluster.report())),
             ("the status", lambda: status_text(cluster_status(self._an_address()))),
             ("the nodes", lambda: "\n".join(map(repr, self._cluster.nodes))),
         ]
@@ -377,27 +377,27 @@ class KillRunner:
         nodes = self._cluster.running
         return min(nodes, key=lambda node: distance(place, node.address.identifier))
 
-    def _job_id(self, access: Access) -> str:
+    def _job_id(self, access: Session) -> str:
         """Return the id of the only job whose blocks are on the ring."""
         for member in access.members():
             everything = Arc(member.identifier, member.identifier)
-            listed = perform(difference(member, everything, Inventory()), access.peers.ask)
+            listed = perform(compare_arc(member, everything, Inventory()), access.peers.ask)
             for ref in listed.only_there:
                 return names.job_of(ref.name)
         raise MomentMissed("no block of the job is on the ring yet")
 
-    def _master(self, access: Access, job_id: str) -> ChaosNode:
+    def _master(self, access: Session, job_id: str) -> ChaosNode:
         """Return the job's master; before the job is submitted, the node that would become it."""
         with contextlib.suppress(ClusterError):
             return self._cluster.master_of(job_id)
         return self._cluster.node_at(access.locate(identifier_of(job_id))[0].address)
 
-    def _holds_output(self, access: Access, node: ChaosNode) -> bool:
+    def _holds_output(self, access: Session, node: ChaosNode) -> bool:
         """Whether the node has blocks that do not belong to the ring: map outputs."""
         for status in cluster_status(str(node.address)).nodes:
             if status.member.address == node.address:
                 everything = Arc(status.member.identifier, status.member.identifier)
-                question = difference(status.member, everything, Inventory())
+                question = compare_arc(status.member, everything, Inventory())
                 of_ring = perform(question, access.peers.ask).only_there
                 return status.blocks > len(of_ring)
         return False

@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Any
 
 from lib import measure
-from map_reduce.transport.certificates import Pair, issue, new_authority, now
+from map_reduce.transport.certificates import CertificateAndKey, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from map_reduce.transport.roles import Role
 
@@ -91,7 +91,7 @@ class Certificates:
             _write(folder, self._authority.certificate, own)
 
 
-def _write(folder: Path, authority: bytes, own: Pair) -> None:
+def _write(folder: Path, authority: bytes, own: CertificateAndKey) -> None:
     """Write each file in one step, because nodes can read them at any moment."""
     folder.mkdir(exist_ok=True, mode=0o700)
     for name, data in (

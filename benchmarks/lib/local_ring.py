@@ -15,9 +15,9 @@ NODES = 3
 
 def command(env: Mapping[str, str], *arguments: str) -> str:
     # Imported here, so that it does not count for contenders that start no ring.
-    from map_reduce.session.node_process import this_program
+    from map_reduce.session.node_process import program_command
 
-    return measure.run([*this_program(), *arguments], env, timeout_s=60)
+    return measure.run([*program_command(), *arguments], env, timeout_s=60)
 
 
 @contextlib.contextmanager

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import (
     ClusterError,
@@ -56,14 +56,14 @@ ASKS_MAX = 100_000
 """Requests of one comparison: enough for about 10 million blocks."""
 
 
-class Fetch(NamedTuple):
+class PlannedFetch(NamedTuple):
     """A block to get from the first of ``sources`` that has it."""
 
     ref: BlockRef
     sources: tuple[Member, ...]
 
 
-class Send(NamedTuple):
+class PlannedSend(NamedTuple):
     """A block to offer to a member."""
 
     ref: BlockRef
@@ -81,8 +81,8 @@ class ArcPlan(NamedTuple):
     """
 
     tell: tuple[tuple[Member, EndedJob], ...]
-    fetches: tuple[Fetch, ...]
-    sends: tuple[Send, ...]
+    fetches: tuple[PlannedFetch, ...]
+    sends: tuple[PlannedSend, ...]
     problems: tuple[str, ...]
 
 
@@ -91,26 +91,26 @@ def plan_arc(
     predecessor: Member,
     successors: Sequence[Member],
     inventory: Inventory,
-    deletions: Deletions,
+    deletions: DeletedJobs,
     *,
     replicas: int,
 ) -> Procedure[ArcPlan]:
     """The plan for the arc (predecessor, me]. Members that do not answer are left out."""
     arc = Arc(predecessor.identifier, me.identifier)
-    differences: dict[Member, Difference] = {}
+    differences: dict[Member, ArcDifference] = {}
     problems = []
     for peer in replica_group((me, *successors), replicas):
         if peer == me:
             continue
         try:
-            differences[peer] = yield from difference(peer, arc, inventory)
+            differences[peer] = yield from compare_arc(peer, arc, inventory)
         except ClusterError as error:
             problems.append(str(error))
     return _plan(differences, deletions, tuple(problems))
 
 
 def _plan(
-    differences: Mapping[Member, Difference], deletions: Deletions, problems: tuple[str, ...]
+    differences: Mapping[Member, ArcDifference], deletions: DeletedJobs, problems: tuple[str, ...]
 ) -> ArcPlan:
     wanted: dict[str, BlockRef] = {}
     sources: dict[BlockRef, list[Member]] = {}
@@ -125,13 +125,13 @@ def _plan(
     sends = []
     for peer, (only_here, only_there) in differences.items():
         remote_names = {ref.name for ref in only_there}
-        sends += [Send(ref, peer) for ref in only_here if deletions.of(ref.name) is None]
-        sends += [Send(ref, peer) for ref in sources if ref.name not in remote_names]
-    fetches = tuple(Fetch(ref, tuple(peers)) for ref, peers in sources.items())
+        sends += [PlannedSend(ref, peer) for ref in only_here if deletions.of(ref.name) is None]
+        sends += [PlannedSend(ref, peer) for ref in sources if ref.name not in remote_names]
+    fetches = tuple(PlannedFetch(ref, tuple(peers)) for ref, peers in sources.items())
     return ArcPlan(tuple(notices), fetches, tuple(sends), problems)
 
 
-class Difference(NamedTuple):
+class ArcDifference(NamedTuple):
     """Blocks that only one of two members holds.
 
     A name under which both hold different bytes is in neither list. The copies come from different
@@ -156,7 +156,7 @@ def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
     return ArcParts(tuple(map(inventory.digest, parts)))
 
 
-def difference(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[Difference]:
+def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDifference]:
     """The differences between the peer's blocks in the arc and this inventory.
 
     Raises:
@@ -184,7 +184,7 @@ def difference(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[Differ
     if todo:
         raise ProtocolError(f"{peer}: comparing blocks found no end in {ASKS_MAX} requests")
     remote_names = {ref.name for ref in remote}
-    return Difference(
+    return ArcDifference(
         tuple(ref for ref in local if ref.name not in remote_names),
         tuple(ref for ref in remote if inventory.named(ref.name) is None),
     )

@@ -4,7 +4,7 @@ A master notifies every node once that a job has ended. A node that was paused o
 holds copies, and would give them to others as missing blocks. So each node remembers the deletions,
 and reports them to every node that offers it such a block.
 
-Nodes remember this for a day (``KEPT_S``), and over restarts if they have a data
+Nodes remember this for a day (``DELETION_KEPT_S``), and over restarts if they have a data
 folder. A node that was away for longer can bring back the blocks of an ended job, and so can one
 whose neighbours lost their memory in a restart. That takes space but harms no job, because ids are
 never used again.
@@ -14,23 +14,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from map_reduce.messages import (
-    BlockRef,
-    EndedJob,
-    No,
-    names,
-)
+from map_reduce.messages import BlockRef, EndedJob, No, names
 from map_reduce.messages.identifiers import (
     Member,
 )
 
-KEPT_S = 24 * 3600.0
+DELETION_KEPT_S = 24 * 3600.0
 
-JOBS_MAX = 100_000
+DELETED_JOBS_MAX = 100_000
 """Jobs remembered, the latest ones: about 20 MB."""
 
 
-class Deletions:
+class DeletedJobs:
     """The deletions of jobs that one node knows of.
 
     Args:
@@ -38,7 +33,7 @@ class Deletions:
         jobs_max: how many jobs are remembered.
     """
 
-    def __init__(self, now_s: Callable[[], float], jobs_max: int = JOBS_MAX) -> None:
+    def __init__(self, now_s: Callable[[], float], jobs_max: int = DELETED_JOBS_MAX) -> None:
         self._now_s = now_s
         self._jobs_max = jobs_max
         self._jobs: dict[str, tuple[float, bool]] = {}  # in order of their first note
@@ -53,9 +48,9 @@ class Deletions:
     def of(self, name: str) -> EndedJob | None:
         """The deletion that covers a block of this name, if any."""
         noted_s, all_blocks = self._jobs.get(names.job_of(name), (0.0, None))
-        if all_blocks is None or self._now_s() - noted_s > KEPT_S:
+        if all_blocks is None or self._now_s() - noted_s > DELETION_KEPT_S:
             return None
-        if not (all_blocks or names.is_only_for_running(name)):
+        if not (all_blocks or names.is_temporary(name)):
             return None
         return EndedJob(names.job_of(name), all_blocks)
 
@@ -84,6 +79,6 @@ class Deletions:
     def _forget_old(self) -> None:
         while self._jobs:
             job_id, (noted_s, _) = next(iter(self._jobs.items()))
-            if len(self._jobs) <= self._jobs_max and self._now_s() - noted_s <= KEPT_S:
+            if len(self._jobs) <= self._jobs_max and self._now_s() - noted_s <= DELETION_KEPT_S:
                 return
             del self._jobs[job_id]

@@ -47,7 +47,7 @@ def measure(folder: Path) -> DiskSpace:
     return DiskSpace(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize)
 
 
-class DiskRoom:
+class DiskSpaceMonitor:
     """Watches the free space on the disks of some folders. Safe to use from many threads.
 
     Args:

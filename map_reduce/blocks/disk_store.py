@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from map_reduce.blocks.disk_space import DiskRoom
-from map_reduce.blocks.pieces import Pieces
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.pieces import ReceivedRanges
 from map_reduce.blocks.store import BlockIndex, has_digest
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef
@@ -36,11 +36,11 @@ from map_reduce.messages.identifiers import (
     PIECE_BYTES,
     new_digest,
 )
-from map_reduce.util.fs import cannot_keep, sync_path
-from map_reduce.util.lazy import Log
+from map_reduce.util.fs import make_storage_error, sync_path
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import copy_file, remove
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
 
@@ -50,7 +50,7 @@ RESERVATION_S = 60.0
 
 class _PartialBlock(NamedTuple):
     ref: BlockRef
-    pieces: Pieces
+    pieces: ReceivedRanges
 
 
 class DiskBlockStore(BlockIndex):
@@ -69,7 +69,7 @@ class DiskBlockStore(BlockIndex):
     def __init__(self, folder: Path, *, temporary: bool, keep_mb: int = 0) -> None:
         super().__init__()
         self._folder = folder
-        self._room = DiskRoom([folder], keep_mb)
+        self._room = DiskSpaceMonitor([folder], keep_mb)
         self._temporary = temporary
         self._partial: dict[str, _PartialBlock] = {}
         self._growing: dict[Path, int] = {}  # files that are being received, and their final sizes
@@ -79,7 +79,7 @@ class DiskBlockStore(BlockIndex):
                 self._make_folder()
                 self._find_blocks()
         except OSError as error:
-            raise cannot_keep("blocks", folder, error) from error
+            raise make_storage_error("blocks", folder, error) from error
 
     def _make_folder(self) -> None:
         if not self._folder_exists:
@@ -110,7 +110,7 @@ class DiskBlockStore(BlockIndex):
                 if len(data) < ref.size_bytes:
                     self._reserve(part, ref.size_bytes)
                 part.touch()  # first: if this fails, nothing is remembered
-                partial = _PartialBlock(ref, Pieces(ref.size_bytes))
+                partial = _PartialBlock(ref, ReceivedRanges(ref.size_bytes))
                 self._partial[ref.name] = partial
                 self._names.add(ref.name)
             partial.pieces.add(offset, len(data))

@@ -12,10 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from map_reduce.messages import (
-    BlockRef,
-    EndedJob,
-)
+from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import (
     Member,
 )
@@ -24,7 +21,7 @@ from map_reduce.transport.effects import Ask, Sleep
 T = TypeVar("T")
 
 
-class Load(msgspec.Struct, frozen=True):
+class LoadPiece(msgspec.Struct, frozen=True):
     """Read a piece of a block that is here. The result is ``length_bytes``, or the rest of the
     block.
 
@@ -37,7 +34,7 @@ class Load(msgspec.Struct, frozen=True):
     length_bytes: int
 
 
-class Keep(msgspec.Struct, frozen=True):
+class StorePiece(msgspec.Struct, frozen=True):
     """Store a piece here. The result is whether the block is now complete and durable.
 
     Raises:
@@ -50,7 +47,7 @@ class Keep(msgspec.Struct, frozen=True):
     data: bytes
 
 
-class TakeOwn(msgspec.Struct, frozen=True):
+class UseLocalCopy(msgspec.Struct, frozen=True):
     """Use the copy in this node's own store. The result is whether there was one.
 
     Raises:
@@ -60,39 +57,39 @@ class TakeOwn(msgspec.Struct, frozen=True):
     ref: BlockRef
 
 
-class Adopt(msgspec.Struct, frozen=True):
+class AdoptBlock(msgspec.Struct, frozen=True):
     """Move the bytes that are here into this node's own store as a whole block."""
 
     ref: BlockRef
 
 
-class Verify(msgspec.Struct, frozen=True):
+class VerifyBlock(msgspec.Struct, frozen=True):
     """Check a block here against its digest. If it was damaged, it is set aside, and the result is
     its BlockRef; otherwise the result is None."""
 
     name: str
 
 
-class Discard(msgspec.Struct, frozen=True):
+class DiscardBlock(msgspec.Struct, frozen=True):
     """Delete a block here."""
 
     ref: BlockRef
 
 
-class End(msgspec.Struct, frozen=True):
+class DeleteJobBlocks(msgspec.Struct, frozen=True):
     """Stop a job here, and delete its blocks."""
 
     job: EndedJob
 
 
-class KeptFirst(msgspec.Struct, frozen=True):
+class NotifyFirstCopy(msgspec.Struct, frozen=True):
     """Notify the caller that ``member`` has stored the first copy of the block."""
 
     ref: BlockRef
     member: Member
 
 
-class Allow(msgspec.Struct, frozen=True):
+class Throttle(msgspec.Struct, frozen=True):
     """Wait until the rate limit allows ``size_bytes`` more bytes to be moved.
 
     Raises:
@@ -110,7 +107,17 @@ class UseDisk(NamedTuple):
 
 
 TransferEffect = (
-    Ask | Load | Keep | TakeOwn | Adopt | Verify | Discard | End | KeptFirst | Allow | Sleep
+    Ask
+    | LoadPiece
+    | StorePiece
+    | UseLocalCopy
+    | AdoptBlock
+    | VerifyBlock
+    | DiscardBlock
+    | DeleteJobBlocks
+    | NotifyFirstCopy
+    | Throttle
+    | Sleep
 )
 
 BlockProcedure = Generator[TransferEffect, Any, T]

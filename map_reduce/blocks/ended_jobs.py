@@ -15,10 +15,10 @@ from typing import Protocol
 
 import msgspec
 
-from map_reduce.blocks.deletions import KEPT_S
+from map_reduce.blocks.deletions import DELETION_KEPT_S
 from map_reduce.messages import EndedJob
 from map_reduce.messages.base import json_decoder
-from map_reduce.util.fs import cannot_keep, sync_path
+from map_reduce.util.fs import make_storage_error, sync_path
 
 FILE_NAME = "ended-jobs.jsonl"
 
@@ -59,7 +59,7 @@ class DiskEndedJobs:
             self._lines = self._read()
             self._rewrite()
         except OSError as error:
-            raise cannot_keep(FILE_NAME, folder, error) from error
+            raise make_storage_error(FILE_NAME, folder, error) from error
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
         now_s = self._wall_s()
@@ -75,7 +75,7 @@ class DiskEndedJobs:
     def _read(self) -> list[_Entry]:
         if not self._path.exists():
             return []
-        oldest_s = self._wall_s() - KEPT_S
+        oldest_s = self._wall_s() - DELETION_KEPT_S
         lines = []
         for text in self._path.read_bytes().splitlines():
             try:

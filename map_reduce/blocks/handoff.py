@@ -34,8 +34,8 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.anti_entropy import Send
-from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.anti_entropy import PlannedSend
+from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import ClusterError, ProtocolError, Refused
 from map_reduce.messages import (
@@ -57,7 +57,7 @@ ASKED_MAX = 256
 """Blocks in one request: about 30 kB."""
 
 
-class Missing(NamedTuple):
+class MissingReport(NamedTuple):
     """A member's answer to the question which of some blocks it lacks.
 
     Attributes:
@@ -78,7 +78,7 @@ class Missing(NamedTuple):
         return self.refs | self.different | self.surplus
 
 
-class MovePlan(NamedTuple):
+class HandoffPlan(NamedTuple):
     """The steps to take with blocks that belong elsewhere, or before leaving.
 
     Attributes:
@@ -91,7 +91,7 @@ class MovePlan(NamedTuple):
     """
 
     ended: tuple[EndedJob, ...] = ()
-    sends: tuple[Send, ...] = ()
+    sends: tuple[PlannedSend, ...] = ()
     problems: tuple[str, ...] = ()
     discards: tuple[BlockRef, ...] = ()
     waiting_helps: bool = False
@@ -105,7 +105,7 @@ class _Holding(NamedTuple):
 
 
 def answer_missing(
-    inventory: Inventory, deletions: Deletions, surplus: Collection[str], message: WhichMissing
+    inventory: Inventory, deletions: DeletedJobs, surplus: Collection[str], message: WhichMissing
 ) -> MissingBlocks:
     """A member's immediate answer to WhichMissing. Deleted blocks do not count as missing.
 
@@ -125,7 +125,7 @@ def answer_missing(
     return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
 
 
-def missing_at(peer: Member, refs: Sequence[BlockRef]) -> Procedure[Missing]:
+def query_missing(peer: Member, refs: Sequence[BlockRef]) -> Procedure[MissingReport]:
     """Ask the peer which of ``refs`` it lacks.
 
     Raises:
@@ -147,17 +147,17 @@ def missing_at(peer: Member, refs: Sequence[BlockRef]) -> Procedure[Missing]:
         different.update(batch[number] for number in reply.different)
         surplus.update(batch[number] for number in reply.surplus)
         ended.update(dict.fromkeys(reply.ended))
-    return Missing(frozenset(missing), frozenset(different), frozenset(surplus), tuple(ended))
+    return MissingReport(frozenset(missing), frozenset(different), frozenset(surplus), tuple(ended))
 
 
 def plan_strays(
     me: Member,
     inventory: Inventory,
-    deletions: Deletions,
+    deletions: DeletedJobs,
     surplus: set[str],
     *,
     replicas: int,
-) -> Procedure[MovePlan]:
+) -> Procedure[HandoffPlan]:
     """The plan for blocks that are here but belong elsewhere, or nowhere.
 
     Args:
@@ -167,7 +167,7 @@ def plan_strays(
     all_refs = inventory.refs(Arc(me.identifier, me.identifier))
     ended = dict.fromkeys(deletions.among(all_refs))  # blocks that arrived after their job's end
     discards: list[BlockRef] = []
-    sends: list[Send] = []
+    sends: list[PlannedSend] = []
     problems: list[str] = []
     for refs, line in (yield from _holdings(me, inventory, problems)):
         group = replica_group(line, replicas)
@@ -177,7 +177,7 @@ def plan_strays(
         surplus.update(ref.name for ref in confirmed)
         for peer in group:
             try:
-                missing = yield from missing_at(peer, refs)
+                missing = yield from query_missing(peer, refs)
             except ClusterError as error:
                 problems.append(str(error))
                 confirmed.clear()
@@ -185,7 +185,7 @@ def plan_strays(
             ended.update(dict.fromkeys(missing.ended))
             confirmed -= missing.uncounted
             if peer == group[0]:
-                sends += [Send(ref, peer) for ref in refs if ref in missing.refs]
+                sends += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
         discards += [ref for ref in refs if ref in confirmed]
         surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
         if len(confirmed) < len(refs):
@@ -193,18 +193,18 @@ def plan_strays(
             problems.append(
                 f"{kept} blocks stay on this node until all nodes of their group have them"
             )
-    return MovePlan(tuple(ended), tuple(sends), tuple(problems), tuple(discards))
+    return HandoffPlan(tuple(ended), tuple(sends), tuple(problems), tuple(discards))
 
 
-def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[MovePlan]:
+def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[HandoffPlan]:
     """The blocks to send before leaving, so that no copy will be missing."""
     ended: dict[EndedJob, None] = {}
     waiting_helps = False
-    ranked: list[tuple[int, Send]] = []
+    ranked: list[tuple[int, PlannedSend]] = []
     problems: list[str] = []
     for refs, line in (yield from _holdings(me, inventory, problems)):
         holders = dict.fromkeys(refs, 0)
-        lacking: list[Send] = []
+        lacking: list[PlannedSend] = []
         answered = 0
         others = [member for member in line if member != me]
         if not others:
@@ -214,20 +214,20 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
             if answered == replicas:
                 break
             try:
-                missing = yield from missing_at(peer, refs)
+                missing = yield from query_missing(peer, refs)
             except ClusterError as error:
                 problems.append(str(error))
                 continue
             answered += 1
             waiting_helps = True
             ended.update(dict.fromkeys(missing.ended))
-            lacking += [Send(ref, peer) for ref in refs if ref in missing.refs]
+            lacking += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
             for ref in refs:
                 holders[ref] += ref not in missing.uncounted
         ranked += [(holders[send.ref], send) for send in lacking]
     ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)
-    return MovePlan(tuple(ended), sends, tuple(problems), waiting_helps=waiting_helps)
+    return HandoffPlan(tuple(ended), sends, tuple(problems), waiting_helps=waiting_helps)
 
 
 def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:

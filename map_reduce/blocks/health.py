@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.anti_entropy import difference
+from map_reduce.blocks.anti_entropy import compare_arc
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import (
     ClusterError,
@@ -61,7 +61,7 @@ class ArcHealth(NamedTuple):
     exact: bool
 
 
-class Health(NamedTuple):
+class BlocksHealth(NamedTuple):
     """The state of the blocks of a ring. ``problems`` names the members that could not be asked;
     they count as empty."""
 
@@ -92,7 +92,7 @@ def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
     return ArcSummary(len(refs), sum(ref.size_bytes for ref in refs), inventory.digest(arc))
 
 
-def health(members: Sequence[Member], *, replicas: int) -> Procedure[Health]:
+def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure[BlocksHealth]:
     """Count the copies on a ring of these members, which are in ring order."""
     arcs = [
         Arc(members[number - 1].identifier, member.identifier)
@@ -127,7 +127,7 @@ def health(members: Sequence[Member], *, replicas: int) -> Procedure[Health]:
             except ClusterError as error:
                 problems.append(str(error))
         arc_healths.append(ArcHealth(members[number], blocks, size_bytes, short, exact))
-    return Health(tuple(arc_healths), tuple(problems))
+    return BlocksHealth(tuple(arc_healths), tuple(problems))
 
 
 def _summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummary, ...]]:
@@ -167,7 +167,7 @@ def _count(
     for member, summary in summaries.items():
         if not summary.blocks:
             continue
-        refs = (yield from difference(member, arc, empty)).only_there
+        refs = (yield from compare_arc(member, arc, empty)).only_there
         sizes.update((ref.name, ref.size_bytes) for ref in refs)
         if member in group:
             copies.update(ref.name for ref in refs)

@@ -19,10 +19,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from map_reduce.messages import (
-    BlockRef,
-    names,
-)
+from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import (
     DIGEST_BYTES,
     RING_BITS,

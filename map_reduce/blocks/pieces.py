@@ -10,7 +10,7 @@ RANGES_MAX = 1024
 """Pieces come almost in order: a sender with more gaps wants to fill up the memory."""
 
 
-class Pieces:
+class ReceivedRanges:
     """The set of received ranges of ``size_bytes`` bytes, kept merged and ordered."""
 
     def __init__(self, size_bytes: int) -> None:

@@ -20,22 +20,22 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from map_reduce.blocks.deletions import JOBS_MAX
-from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.deletions import DELETED_JOBS_MAX
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.effects import (
-    Allow,
     BlockProcedure,
-    Discard,
-    End,
-    Keep,
-    Load,
+    DeleteJobBlocks,
+    DiscardBlock,
+    LoadPiece,
+    StorePiece,
+    Throttle,
     TransferEffect,
     UseDisk,
-    Verify,
+    VerifyBlock,
 )
 from map_reduce.blocks.ended_jobs import EndedJobs
 from map_reduce.blocks.inventory import Inventory
-from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
+from map_reduce.blocks.repair_plan import RepairPlanner, RepairReport
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import BlockMissingError, Refused, Unreachable
 from map_reduce.messages import (
@@ -65,7 +65,7 @@ LATE_INTERVALS = 5
 PIECE_TIMEOUT_S = 4.0
 """Shorter than a closing node waits for a thread."""
 
-View = Callable[[], tuple[Member | None, tuple[Member, ...]]]
+NeighbourLookup = Callable[[], tuple[Member | None, tuple[Member, ...]]]
 """Returns this node's current predecessor and successors."""
 
 
@@ -98,7 +98,7 @@ class RepairPace(msgspec.Struct, frozen=True):
     handover_s_max: float
 
 
-class Repair:
+class BlockRepair:
     """Runs a node's RepairPlanner on its store.
 
     Args:
@@ -108,24 +108,24 @@ class Repair:
         deleted_jobs_max: how many of them are remembered.
         changed: called with the name of each block that is added or removed; must return at once.
         room: free space of the node's disk; None: blocks are taken until it is full.
-        keeper: creates the planner.
+        planner: creates the planner.
     """
 
     def __init__(
         self,
         *,
         peers: RepairPeers,
-        view: View,
+        view: NeighbourLookup,
         store: BlockStore,
         clock: Clock,
         replicas: int,
         pace: RepairPace,
         end_job: Callable[[str, bool], object],
         ended_jobs: EndedJobs | None = None,
-        deleted_jobs_max: int = JOBS_MAX,
+        deleted_jobs_max: int = DELETED_JOBS_MAX,
         changed: Callable[[str], None] = lambda name: None,
-        room: DiskRoom | None = None,
-        keeper: Callable[..., BlockKeeper] = BlockKeeper,
+        room: DiskSpaceMonitor | None = None,
+        planner: Callable[..., RepairPlanner] = RepairPlanner,
     ) -> None:
         self._peers = peers
         self._clock = clock
@@ -138,7 +138,7 @@ class Repair:
         self._rate_limit = RateLimit(pace.bytes_per_s_max, clock)
         self._stop = threading.Event()
         self._inventory = LiveInventory(store, changed)
-        self._keeper = keeper(
+        self._planner = planner(
             peers.member,
             view,
             self._inventory.value,
@@ -149,19 +149,19 @@ class Repair:
             interval_s=pace.interval_s,
             unchecked=[ref.name for ref in store.refs()],
         )
-        self.deletions = self._keeper.deletions
+        self.deletions = self._planner.deletions
         for job, age_s in ended_jobs.known() if ended_jobs is not None else ():
-            self._keeper.ended(job, age_s)
+            self._planner.ended(job, age_s)
         self.bytes_moved = 0
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         with self._inventory:
-            return self._keeper.handle(message)
+            return self._planner.handle(message)
 
     def refuses(self, ref: BlockRef) -> No | None:
         """The reason why a block must not be stored, or None."""
         with self._inventory as inventory:
-            refusal = self._keeper.admit(ref)
+            refusal = self._planner.admit(ref)
             is_stored = inventory.named(ref.name) == ref
         if refusal is None and not is_stored and (full := self._disk_refusal()):
             return No(full)
@@ -170,13 +170,13 @@ class Repair:
     def ended(self, ended: EndedJob) -> None:
         """Delete the blocks of an ended job, and let none of them come back."""
         with self._inventory:
-            is_new = self._keeper.ended(ended)
+            is_new = self._planner.ended(ended)
         self._end(ended, is_new=is_new)
 
     def lateness(self) -> str:
         """Return a warning if blocks have lacked copies for longer than repair needs; otherwise
         ""."""
-        since_s, problems = self._keeper.behind_since_s, self._keeper.problems
+        since_s, problems = self._planner.behind_since_s, self._planner.problems
         late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
         if late_s <= LATE_INTERVALS * self._pace.interval_s or not problems:
             return ""
@@ -185,7 +185,7 @@ class Repair:
     @property
     def short(self) -> int:
         """How many of this node's own blocks lacked a copy at the last pass."""
-        return self._keeper.short
+        return self._planner.short
 
     def step(self) -> None:
         """Run one step. Only one thread calls this."""
@@ -209,17 +209,17 @@ class Repair:
             case Sleep(seconds):
                 return self._stop.wait(seconds)
 
-    def steps(self) -> RepairSteps[KeeperReport]:
-        report = yield from self._translated(self._keeper.step())
+    def steps(self) -> RepairSteps[RepairReport]:
+        report = yield from self._translated(self._planner.step())
         if not self._stop.is_set():  # otherwise, the problems come from stopping
             for text in report.replaced:
                 log.info(text)
             for text in report.not_replaced:
                 log.warning(text)
-            if report.looked is not None and report.looked.problems:
+            if report.repair_pass is not None and report.repair_pass.problems:
                 log.info(
                     "restoring copies failed and will be tried again: %s",
-                    "; ".join(report.looked.problems[:5]),
+                    "; ".join(report.repair_pass.problems[:5]),
                 )
         return report
 
@@ -227,7 +227,7 @@ class Repair:
         """Give this node's blocks to the next members of their groups, within ``handover_s_max``;
         return why any are left."""
         self._stop.clear()
-        problems = yield from self._translated(self._keeper.hand_over(self._pace.handover_s_max))
+        problems = yield from self._translated(self._planner.hand_over(self._pace.handover_s_max))
         if problems:
             texts = "; ".join(problems[:5])
             log.info(
@@ -246,20 +246,20 @@ class Repair:
                 if isinstance(effect.message, PutPiece):
                     self.bytes_moved += len(effect.message.data)
                 return reply
-            case Allow(size_bytes):
+            case Throttle(size_bytes):
                 # a leaving node is in a hurry, others keep to the rate
-                if not self._keeper.leaving and (wait_s := self._rate_limit.take(size_bytes)):
+                if not self._planner.leaving and (wait_s := self._rate_limit.take(size_bytes)):
                     yield Sleep(wait_s)
                 self._raise_if_stopping()
-            case Load(ref, offset, length_bytes):
+            case LoadPiece(ref, offset, length_bytes):
                 return (yield UseDisk(partial(self._load, ref, offset, length_bytes)))
-            case Keep(ref, offset, data):
+            case StorePiece(ref, offset, data):
                 return (yield UseDisk(partial(self._store_piece, ref, offset, data)))
-            case Verify(name):
+            case VerifyBlock(name):
                 return (yield UseDisk(partial(self._store.verify, name)))
-            case Discard(ref):
+            case DiscardBlock(ref):
                 self._store.discard(ref.name)
-            case End(job):
+            case DeleteJobBlocks(job):
                 self._end(job, is_new=True)
             case Sleep():
                 yield effect

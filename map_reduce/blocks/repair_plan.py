@@ -18,14 +18,27 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import NamedTuple, TypeVar
 
-from map_reduce.blocks.anti_entropy import ArcPlan, Send, answer_comparison, plan_arc
-from map_reduce.blocks.deletions import JOBS_MAX, Deletions
-from map_reduce.blocks.effects import Allow, BlockProcedure, Discard, End, TransferEffect, Verify
-from map_reduce.blocks.handoff import MovePlan, answer_missing, missing_at, plan_leave, plan_strays
+from map_reduce.blocks.anti_entropy import ArcPlan, PlannedSend, answer_comparison, plan_arc
+from map_reduce.blocks.deletions import DELETED_JOBS_MAX, DeletedJobs
+from map_reduce.blocks.effects import (
+    BlockProcedure,
+    DeleteJobBlocks,
+    DiscardBlock,
+    Throttle,
+    TransferEffect,
+    VerifyBlock,
+)
+from map_reduce.blocks.handoff import (
+    HandoffPlan,
+    answer_missing,
+    plan_leave,
+    plan_strays,
+    query_missing,
+)
 from map_reduce.blocks.health import answer_summaries
 from map_reduce.blocks.inventory import Arc, Inventory
-from map_reduce.blocks.repair_schedule import LookTimes, RingPlace
-from map_reduce.blocks.scrubbing import ROUND_S, Checks
+from map_reduce.blocks.repair_schedule import RepairSchedule, RingPosition
+from map_reduce.blocks.scrubbing import ROUND_S, ScrubQueue
 from map_reduce.blocks.transfer import fetch, request, send
 from map_reduce.errors import BlockMissingError, ClusterError, Refused, Unreachable
 from map_reduce.messages import (
@@ -47,7 +60,7 @@ from map_reduce.transport.effects import Sleep
 
 T = TypeVar("T")
 
-CHECK_S = 0.5
+SCRUB_S = 0.5
 """How long one step checks blocks before it does other work."""
 
 OFFERED_MAX = 64
@@ -57,37 +70,37 @@ HANDOVERS_MAX = 6
 """How often a leaving member looks for blocks that it still has to hand over."""
 
 
-class Looked(NamedTuple):
+class RepairPass(NamedTuple):
     """The outcome of a pass: whether it found work, and why work is left."""
 
     busy: bool
     problems: tuple[str, ...]
 
 
-class KeeperReport(NamedTuple):
+class RepairReport(NamedTuple):
     """The outcome of a step: its pass, if there was one, and messages about damaged blocks that
     were or were not replaced by another copy."""
 
-    looked: Looked | None
+    repair_pass: RepairPass | None
     replaced: tuple[str, ...]
     not_replaced: tuple[str, ...]
 
 
-class BlockKeeper:
+class RepairPlanner:
     """One member's part in keeping blocks where they belong.
 
     Args:
         place: returns the member's current place in the ring.
         inventory: the blocks that the member holds; the caller updates it before each step.
         unchecked: names of blocks that were found at the start and must be checked.
-        settle_s, interval_s: see :class:`LookTimes`.
-        round_s: see :class:`Checks`.
+        settle_s, interval_s: see :class:`RepairSchedule`.
+        round_s: see :class:`ScrubQueue`.
     """
 
     def __init__(
         self,
         me: Member,
-        place: Callable[[], RingPlace],
+        place: Callable[[], RingPosition],
         inventory: Inventory,
         *,
         now_s: Callable[[], float],
@@ -97,7 +110,7 @@ class BlockKeeper:
         unchecked: Iterable[str] = (),
         round_s: float = ROUND_S,
         piece_bytes: int = PIECE_BYTES,
-        deleted_jobs_max: int = JOBS_MAX,
+        deleted_jobs_max: int = DELETED_JOBS_MAX,
     ) -> None:
         self.me = me
         self._place = place
@@ -106,12 +119,12 @@ class BlockKeeper:
         self._replicas = replicas
         self._settle_s = settle_s
         self._piece_bytes = piece_bytes
-        self._schedule = LookTimes(settle_s, interval_s, place(), now_s())
-        self._checks = Checks(unchecked, now_s(), round_s)
-        self.deletions = Deletions(now_s, deleted_jobs_max)
+        self._schedule = RepairSchedule(settle_s, interval_s, place(), now_s())
+        self._checks = ScrubQueue(unchecked, now_s(), round_s)
+        self.deletions = DeletedJobs(now_s, deleted_jobs_max)
         self._surplus: set[str] = set()
         self.leaving = False
-        self._gone = False
+        self._has_handed_over = False
         self.behind_since_s: float | None = None
         """When the first pass ended in the current series of passes that left work undone."""
         self.problems: tuple[str, ...] = ()
@@ -137,7 +150,7 @@ class BlockKeeper:
     def admit(self, ref: BlockRef) -> No | None:
         """The reason why a block must not be stored here, or None."""
         refusal = self.deletions.refusal(ref, self._inventory.named(ref.name), self.me)
-        if refusal is None and self._gone:
+        if refusal is None and self._has_handed_over:
             return No(f"{self.me} has handed over its blocks and is leaving the ring")
         return refusal
 
@@ -146,7 +159,7 @@ class BlockKeeper:
         its end was unknown here."""
         return self.deletions.note(job, age_s)
 
-    def step(self) -> BlockProcedure[KeeperReport]:
+    def step(self) -> BlockProcedure[RepairReport]:
         """Check some blocks, and run a pass if it is time."""
         replaced, not_replaced = yield from self._check_blocks()
         repair_pass = None
@@ -160,14 +173,14 @@ class BlockKeeper:
                 self.behind_since_s = None
             elif self.behind_since_s is None:
                 self.behind_since_s = self._now_s()
-        return KeeperReport(repair_pass, replaced, not_replaced)
+        return RepairReport(repair_pass, replaced, not_replaced)
 
     def _run_pass(
         self, predecessor: Member | None, successors: Sequence[Member]
-    ) -> BlockProcedure[Looked]:
+    ) -> BlockProcedure[RepairPass]:
         """Apply the first two rules."""
         if predecessor is None or not successors:
-            return Looked(False, ("this node's place in the ring is not known yet",))
+            return RepairPass(False, ("this node's place in the ring is not known yet",))
         plan = yield from self._plan_arc(predecessor, successors)
         fetched_refs, sent_refs = (
             {transfer.ref for transfer in plan.fetches},
@@ -186,7 +199,7 @@ class BlockKeeper:
         try:
             strays = yield from self._plan_strays()
             for ref in strays.discards:
-                yield Discard(ref)
+                yield DiscardBlock(ref)
         finally:
             self._surplus.clear()
         problems += strays.problems
@@ -194,7 +207,7 @@ class BlockKeeper:
             yield from self._end(job)
         problems += yield from self._send(strays.sends)
         busy = plan.tell or plan.fetches or plan.sends or strays.ended or strays.sends
-        return Looked(bool(busy), tuple(problems))
+        return RepairPass(bool(busy), tuple(problems))
 
     def _plan_arc(
         self, predecessor: Member, successors: Sequence[Member]
@@ -208,16 +221,16 @@ class BlockKeeper:
             replicas=self._replicas,
         )
 
-    def _plan_strays(self) -> BlockProcedure[MovePlan]:
+    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         return plan_strays(
             self.me, self._inventory, self.deletions, self._surplus, replicas=self._replicas
         )
 
     def _end(self, job: EndedJob) -> BlockProcedure[None]:
         self.ended(job)
-        yield End(job)
+        yield DeleteJobBlocks(job)
 
-    def _send(self, sends: Sequence[Send]) -> BlockProcedure[list[str]]:
+    def _send(self, sends: Sequence[PlannedSend]) -> BlockProcedure[list[str]]:
         """Offer blocks, and send the wanted ones, roughly in order; return problems."""
         problems: list[str] = []
         silent: set[Member] = set()
@@ -234,7 +247,7 @@ class BlockKeeper:
         return problems
 
     def _send_to(self, peer: Member, refs: Sequence[BlockRef]) -> BlockProcedure[None]:
-        missing = yield from missing_at(peer, refs)
+        missing = yield from query_missing(peer, refs)
         for job in missing.ended:
             yield from self._end(job)
         for ref in refs:
@@ -249,16 +262,16 @@ class BlockKeeper:
                 raise
 
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
-        until_s = self._now_s() + CHECK_S
+        until_s = self._now_s() + SCRUB_S
         replaced: list[str] = []
         not_replaced: list[str] = []
         while (name := self._checks.next(self._names, self._now_s())) is not None:
             ref = self._inventory.named(name)
             try:
-                yield Allow(0 if ref is None else ref.size_bytes)
+                yield Throttle(0 if ref is None else ref.size_bytes)
             except ClusterError:
                 break  # no more bytes may be read
-            damaged: BlockRef | None = yield Verify(name)
+            damaged: BlockRef | None = yield VerifyBlock(name)
             if damaged is not None:
                 problem = yield from self._replace(damaged)
                 text = f"the damaged block {name}"
@@ -297,7 +310,7 @@ class BlockKeeper:
             end_s = self._now_s() + seconds_max
             reason = f"the time limit was reached: {seconds_max:g} s"
             problems = yield from _until(end_s, self._now_s, reason, self._hand_over())
-        self._gone = True
+        self._has_handed_over = True
         return problems
 
     def _is_alone(self) -> bool:
@@ -341,14 +354,14 @@ def _until(
     """Run the procedure until ``end_s``; after that, all its requests, waits and moves fail."""
 
     def translate(effect: TransferEffect) -> BlockProcedure[object]:
-        if now_s() >= end_s and isinstance(effect, Ask | Allow | Sleep):
+        if now_s() >= end_s and isinstance(effect, Ask | Throttle | Sleep):
             raise Unreachable(reason)
         return (yield effect)
 
     return translated(procedure, translate)
 
 
-def _batches(sends: Sequence[Send], count: int) -> Iterator[list[Send]]:
+def _batches(sends: Sequence[PlannedSend], count: int) -> Iterator[list[PlannedSend]]:
     waiting = iter(sends)
     while batch := [*islice(waiting, count)]:
         yield batch

@@ -15,11 +15,11 @@ from map_reduce.messages.identifiers import Member
 UNSETTLED_MAX = 10
 """After this many times ``settle_s``, a pass no longer waits for neighbours to settle."""
 
-RingPlace = tuple[Member | None, tuple[Member, ...]]
+RingPosition = tuple[Member | None, tuple[Member, ...]]
 """A member's predecessor and successors."""
 
 
-class LookTimes:
+class RepairSchedule:
     """Keeps the time of the next repair pass.
 
     Args:
@@ -28,7 +28,9 @@ class LookTimes:
         place: the member's current place in the ring.
     """
 
-    def __init__(self, settle_s: float, interval_s: float, place: RingPlace, now_s: float) -> None:
+    def __init__(
+        self, settle_s: float, interval_s: float, place: RingPosition, now_s: float
+    ) -> None:
         self._settle_s = settle_s
         self._interval_s = interval_s
         self._seen = place
@@ -41,7 +43,7 @@ class LookTimes:
         """Run a pass as soon as the current changes have settled."""
         self._next_s = min(self._next_s, now_s + self._settle_s)
 
-    def due(self, place: RingPlace, now_s: float) -> bool:
+    def due(self, place: RingPosition, now_s: float) -> bool:
         """Whether to run a pass now. The next one follows after the interval, unless it is set
         earlier."""
         if place != self._seen:

@@ -17,7 +17,7 @@ SUSPECTS_MAX = 10_000
 """Damaged blocks that wait to be checked; readers will report any others again."""
 
 
-class Checks:
+class ScrubQueue:
     """A queue of the names of blocks that have to be checked.
 
     Args:

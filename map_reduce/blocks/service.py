@@ -17,29 +17,29 @@ from pathlib import Path
 from typing import TypeVar
 
 from map_reduce.blocks.effects import (
-    Adopt,
-    Allow,
+    AdoptBlock,
     BlockProcedure,
-    Keep,
-    KeptFirst,
-    Load,
-    TakeOwn,
+    LoadPiece,
+    NotifyFirstCopy,
+    StorePiece,
+    Throttle,
     TransferEffect,
+    UseLocalCopy,
 )
 from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.transfer import read, read_own, store
+from map_reduce.blocks.transfer import read, read_local_copy, store
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unreachable
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
-from map_reduce.ring.placement import Placement
+from map_reduce.ring.placement import BlockPlacement
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import copy_file
 
 T = TypeVar("T")
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 STORE_S_MAX = 20.0
 """How long storing is retried: several times as long as it takes to declare a node dead."""
@@ -49,7 +49,7 @@ STORE_RETRY_S = 0.5
 BULK_TIMEOUT_S = 10.0
 """Timeout for one piece of 1 MiB."""
 
-CopyHeard = Callable[[BlockRef, Member], object]
+FirstCopyCallback = Callable[[BlockRef, Member], object]
 """Called with a block and the first node that keeps it, before others get it. If storing fails and
 is tried again, it can be called again."""
 
@@ -62,7 +62,7 @@ class RingBlocks:
 
     Args:
         replicas: how many copies to keep, if the ring has enough members.
-        placing: chooses between names of a block.
+        balancer: chooses between names of a block.
         alone: whether the store's blocks never leave this machine, and end with this process. Then
             their digests are neither computed nor checked.
         store_s_max: seconds after which storing fails.
@@ -75,7 +75,7 @@ class RingBlocks:
         *,
         replicas: int,
         store: BlockStore | None = None,
-        placing: Placing | None = None,
+        balancer: BlockBalancer | None = None,
         alone: bool = False,
         store_s_max: float = STORE_S_MAX,
     ) -> None:
@@ -83,14 +83,14 @@ class RingBlocks:
         self._locate = locate
         self._replicas = replicas
         self._store = store
-        self._placing = placing
+        self._balancer = balancer
         self._alone = alone
         self._store_s_max = store_s_max
         self._closing = threading.Event()
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
         """The name under which to store a block of this size."""
-        return names[0] if self._placing is None else self._placing.choose(names, size_bytes)
+        return names[0] if self._balancer is None else self._balancer.choose(names, size_bytes)
 
     def digest_of(self, data: bytes) -> bytes:
         """The digest that a block with these bytes gets."""
@@ -100,7 +100,7 @@ class RingBlocks:
         self,
         name: str,
         data: bytes,
-        on_first_copy: CopyHeard = lambda ref, member: None,
+        on_first_copy: FirstCopyCallback = lambda ref, member: None,
         *,
         begins: Member | None = None,
         digest: bytes = b"",
@@ -133,7 +133,7 @@ class RingBlocks:
         ref: BlockRef,
         buffer: _Buffer,
         me: Member | None,
-        on_first_copy: CopyHeard = lambda ref, member: None,
+        on_first_copy: FirstCopyCallback = lambda ref, member: None,
         *,
         begins: Member | None = None,
     ) -> None:
@@ -174,7 +174,9 @@ class RingBlocks:
         return path
 
     def _read(self, ref: BlockRef, buffer: _Buffer) -> None:
-        if self._store is not None and self._perform(read_own(ref, self._peers.member), buffer):
+        if self._store is not None and self._perform(
+            read_local_copy(ref, self._peers.member), buffer
+        ):
             return
         line = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
         self._perform(read(ref, line), buffer)
@@ -186,31 +188,33 @@ class RingBlocks:
         self,
         procedure: BlockProcedure[T],
         buffer: _Buffer,
-        on_first_copy: CopyHeard = lambda ref, member: None,
+        on_first_copy: FirstCopyCallback = lambda ref, member: None,
     ) -> T:
         return perform(procedure, lambda effect: self._execute(effect, buffer, on_first_copy))
 
-    def _execute(self, effect: TransferEffect, buffer: _Buffer, on_first_copy: CopyHeard) -> object:
+    def _execute(
+        self, effect: TransferEffect, buffer: _Buffer, on_first_copy: FirstCopyCallback
+    ) -> object:
         match effect:
-            case KeptFirst(ref, member):
+            case NotifyFirstCopy(ref, member):
                 return on_first_copy(ref, member)
             case Ask():
                 bulk = isinstance(effect.message, BULK)
                 return self._peers.ask(effect, BULK_TIMEOUT_S if bulk else None)
-            case Load(_, offset, length_bytes):
+            case LoadPiece(_, offset, length_bytes):
                 return buffer.load(offset, length_bytes)
-            case Keep(_, offset, data):
+            case StorePiece(_, offset, data):
                 buffer.write(offset, data)
                 return False
-            case TakeOwn(ref) if self._store is not None:
+            case UseLocalCopy(ref) if self._store is not None:
                 return buffer.use_local_copy(ref, self._store, checked=not self._alone)
-            case Adopt(ref) if self._store is not None:
+            case AdoptBlock(ref) if self._store is not None:
                 try:
                     buffer.adopt(ref, self._store)
                 except OSError as error:
                     raise Refused(f"this node could not store block {ref.name}: {error}") from error
                 return None
-            case Allow():
+            case Throttle():
                 return None  # users need not wait
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
@@ -292,7 +296,7 @@ _Buffer = _MemoryBuffer | _FileBuffer
 """The source or target of a block's bytes."""
 
 
-class Placing:
+class BlockBalancer:
     """Chooses names for a node's results so that they spread evenly over the ring.
 
     A node considers the members that it knows, and the bytes that it has stored on each itself. It
@@ -307,7 +311,7 @@ class Placing:
         self._members = members
         self._lock = threading.Lock()
         self._seen: tuple[Member, ...] = ()
-        self._placement = Placement(())
+        self._placement = BlockPlacement(())
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
         """The one of ``names`` under which to store a block of this size."""
@@ -315,5 +319,5 @@ class Placing:
         with self._lock:
             if members != self._seen:
                 self._seen = members
-                self._placement = Placement(members, self._placement.loads)
+                self._placement = BlockPlacement(members, self._placement.loads)
             return self._placement.choose(names, size_bytes)

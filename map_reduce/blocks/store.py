@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from map_reduce.blocks.pieces import Pieces
+from map_reduce.blocks.pieces import ReceivedRanges
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import (
@@ -15,9 +15,9 @@ from map_reduce.messages.identifiers import (
     digest_of,
 )
 from map_reduce.messages.names import NamesByJob
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 class BlockStore(Protocol):
@@ -80,7 +80,7 @@ class BlockStore(Protocol):
         """Release everything; delete the files of a store that was opened as temporary."""
 
 
-def unwatched(name: str) -> None:
+def ignore_change(name: str) -> None:
     """Do nothing: the default callback of a store."""
 
 
@@ -96,7 +96,7 @@ class BlockIndex:
         self._lock = threading.Lock()
         self._refs: dict[str, BlockRef] = {}
         self._names = NamesByJob()  # of whole and partial blocks
-        self._changed: Callable[[str], None] = unwatched
+        self._changed: Callable[[str], None] = ignore_change
 
     def refs(self) -> tuple[BlockRef, ...]:
         with self._lock:
@@ -134,7 +134,7 @@ class MemoryBlockStore(BlockIndex):
         self._whole: dict[str, bytes] = {}
         self._whole_bytes = 0
         self._partial_bytes = 0
-        self._partial: dict[str, tuple[BlockRef, bytearray, Pieces]] = {}
+        self._partial: dict[str, tuple[BlockRef, bytearray, ReceivedRanges]] = {}
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         with self._lock:
@@ -144,7 +144,7 @@ class MemoryBlockStore(BlockIndex):
             if entry is None or entry[0] != ref:
                 self._forget_partial(ref.name)
                 self._partial_bytes += ref.size_bytes
-                entry = (ref, bytearray(ref.size_bytes), Pieces(ref.size_bytes))
+                entry = (ref, bytearray(ref.size_bytes), ReceivedRanges(ref.size_bytes))
                 self._partial[ref.name] = entry
                 self._names.add(ref.name)
             _, buffer, pieces = entry

@@ -25,7 +25,15 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.blocks.effects import Adopt, Allow, BlockProcedure, Keep, KeptFirst, Load, TakeOwn
+from map_reduce.blocks.effects import (
+    AdoptBlock,
+    BlockProcedure,
+    LoadPiece,
+    NotifyFirstCopy,
+    StorePiece,
+    Throttle,
+    UseLocalCopy,
+)
 from map_reduce.errors import (
     BlockCorruptError,
     BlockMissingError,
@@ -67,7 +75,7 @@ def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
     raise refusal(ask, reply)
 
 
-class NoRoomHere(Refused):
+class LocalDiskFull(Refused):
     """This node has no room for a piece, whichever peer sent it."""
 
 
@@ -85,8 +93,8 @@ def send(
     """
     offset = 0
     while True:
-        data: bytes = yield Load(ref, offset, piece_bytes)
-        yield Allow(len(data))
+        data: bytes = yield LoadPiece(ref, offset, piece_bytes)
+        yield Throttle(len(data))
         reply = yield from request(Ask(peer, PutPiece(ref, offset, data, begins)), PieceStored)
         offset += len(data)
         if reply.complete:
@@ -105,13 +113,13 @@ def receive(
         BlockCorruptError: the peer's copy does not match the digest.
         Unreachable: the peer does not answer.
         Refused: the peer refuses to send the block.
-        NoRoomHere: there is no room here.
+        LocalDiskFull: there is no room here.
     """
     offset, digest = 0, new_digest()
     whole: bool = ref.size_bytes == 0 and (yield from _store_piece(ref, 0, b""))
     while offset < ref.size_bytes and not whole:
         length_bytes = min(piece_bytes, ref.size_bytes - offset)
-        yield Allow(length_bytes)
+        yield Throttle(length_bytes)
         ask = Ask(source, GetPiece(ref.name, offset, length_bytes))
         reply = yield from request(ask, Piece, NoBlock)
         if isinstance(reply, NoBlock):
@@ -128,9 +136,9 @@ def receive(
 
 def _store_piece(ref: BlockRef, offset: int, data: bytes) -> BlockProcedure[bool]:
     try:
-        whole: bool = yield Keep(ref, offset, data)
+        whole: bool = yield StorePiece(ref, offset, data)
     except Refused as error:
-        raise NoRoomHere(str(error)) from error
+        raise LocalDiskFull(str(error)) from error
     return whole
 
 
@@ -147,11 +155,11 @@ def fetch(
     Members in ``silent`` are not asked, and members that do not answer are added to it.
 
     Args:
-        stores: whether ``Keep`` stores the block, and so calls it complete at the end.
+        stores: whether ``StorePiece`` stores the block, and so calls it complete at the end.
 
     Raises:
         BlockMissingError: no source has the block; the text names each answer.
-        NoRoomHere: there is no room here.
+        LocalDiskFull: there is no room here.
     """
     problems = []
     for source in sources:
@@ -160,11 +168,11 @@ def fetch(
             continue
         try:
             whole = yield from receive(ref, source, piece_bytes=piece_bytes)
-        except NoRoomHere:
+        except LocalDiskFull:
             raise
         except BlockCorruptError:
             problems.append(f"{source} has a damaged copy")
-            yield from tell_of_damage(ref, source)
+            yield from report_damage(ref, source)
         except ClusterError as error:
             if isinstance(error, Unreachable):
                 silent.add(source)
@@ -176,7 +184,7 @@ def fetch(
     raise BlockMissingError(f"no node could send block {ref.name}: {'; '.join(problems)}")
 
 
-def tell_of_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
+def report_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
     """Ask a holder to check and replace its copy. This message can be lost, because the next reader
     reports the damage again."""
     try:
@@ -185,12 +193,12 @@ def tell_of_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
         return
 
 
-def read_own(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
+def read_local_copy(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
     """Whether this node's own store had the block, which costs no message."""
     try:
-        own: bool = yield TakeOwn(ref)
+        own: bool = yield UseLocalCopy(ref)
     except BlockCorruptError:
-        yield from tell_of_damage(ref, me)
+        yield from report_damage(ref, me)
         return False
     return own
 
@@ -207,11 +215,11 @@ def read(
     yield from fetch(ref, sources, set(), piece_bytes=piece_bytes, stores=False)
 
 
-class Stored(NamedTuple):
+class StoreResult(NamedTuple):
     """An acknowledged block: the members of its group, and those that have stored it."""
 
     group: tuple[Member, ...]
-    keepers: tuple[Member, ...]
+    holders: tuple[Member, ...]
 
 
 def store(
@@ -223,7 +231,7 @@ def store(
     silent: Collection[Member] = (),
     piece_bytes: int = PIECE_BYTES,
     begins: Member | None = None,
-) -> BlockProcedure[Stored]:
+) -> BlockProcedure[StoreResult]:
     """Store the bytes that are here under a name.
 
     Args:
@@ -251,7 +259,7 @@ def store(
             if member == me:
                 if not is_acknowledged(group, [*holders, me]):
                     break
-                yield Adopt(ref)
+                yield AdoptBlock(ref)
             else:
                 if member in silent and is_acknowledged(group, [*holders, *own]):
                     yield from request(Ask(member, Ping()), Pong)
@@ -262,13 +270,13 @@ def store(
         else:
             holders.append(member)
             if len(holders) == 1:
-                yield KeptFirst(ref, member)
+                yield NotifyFirstCopy(ref, member)
     if not is_acknowledged(group, holders):
         raise Unreachable(
             f"block {ref.name} could be stored on only {len(holders)} of {len(group)} nodes: "
             f"{'; '.join(problems)}"
         )
-    return Stored(group, tuple(holders))
+    return StoreResult(group, tuple(holders))
 
 
 def is_acknowledged(group: Sequence[Member], holders: Sequence[Member]) -> bool:

@@ -14,12 +14,14 @@ from map_reduce.cli.flags import NETWORK_HOSTS_MAX
 from map_reduce.errors import ConfigError
 from map_reduce.transport.credentials import describe
 from map_reduce.transport.roles import Role
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.transport import authority
 else:
-    authority = Late("map_reduce.transport.authority")  # it needs an extra, but `show` does not
+    authority = LazyModule(
+        "map_reduce.transport.authority"
+    )  # it needs an extra, but `show` does not
 
 
 def init_authority(options: argparse.Namespace) -> int:
@@ -80,7 +82,7 @@ def roll_over_authority(options: argparse.Namespace) -> int:
         print("map-reduce certs roll-over --finish:")
     for member in folders:
         print(f"  {member}")
-    if options.finish and (outdated := authority.not_renewed(folder)):
+    if options.finish and (outdated := authority.find_outdated_folders(folder)):
         print("these have certificates of the old authority, which no machine accepts any longer.")
         print("Renew them, and copy them again:")
         where = shlex.quote(str(folder))

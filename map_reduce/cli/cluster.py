@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from map_reduce.cli.init_process import let_node_be_second
+from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.client.cluster.stop import stop_cluster
 from map_reduce.errors import ConfigError
 from map_reduce.session.cluster_command import run_detached, run_in_foreground
@@ -17,7 +17,7 @@ def start_cluster(options: argparse.Namespace) -> int:
     if not 0 <= options.port <= (65536 - options.nodes if options.port else 0):
         raise ConfigError(f"--port {options.port} is too high for {options.nodes} ports")
     if not options.detach:
-        let_node_be_second()
+        fork_if_init_process()
     run = run_detached if options.detach else run_in_foreground
     return run(options.nodes, options.port, options.slots)
 

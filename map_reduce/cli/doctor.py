@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
-from map_reduce.client.cluster.findings import STATUSES, findings_of
+from map_reduce.client.cluster.findings import EXIT_STATUSES, diagnose_ring
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
@@ -34,7 +34,7 @@ from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
-from map_reduce.util.data_folder import folder_inside, make_private
+from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.machine import memory_bytes
 
 OPEN_FILES_MIN = 1024
@@ -55,14 +55,14 @@ class CheckResult(NamedTuple):
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     """Return the text to print and the exit status: the lowest of all problems, or 0."""
-    machine, cluster = [*_machine(certs)], [*_check_cluster(address, certs)]
+    machine, cluster = [*_check_machine(certs)], [*_check_cluster(address, certs)]
     lines = ["this machine", *map(str, machine), "", "the cluster", *map(str, cluster)]
     problems = [line.status for line in (*machine, *cluster) if line.status]
     lines += ["", f"{len(problems)} to fix" if problems else "no problems"]
     return "\n".join(lines), min(problems, default=0)
 
 
-def _machine(certs: Path | None) -> Iterator[CheckResult]:
+def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(f"map-reduce {VERSION}, Python {platform.python_version()}")
     if native.compiled is None:  # it is optional, so this is no problem
         advice = "install a C compiler and Python's headers, and then map-reduce again"
@@ -106,15 +106,15 @@ def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
     if config.data_folder is not None and config.data_folder.exists():
         folders["data"] = config.data_folder
         try:
-            make_private(folder_inside(config.data_folder))
+            make_private(choose_data_folder(config.data_folder))
         except ConfigError as error:
             yield CheckResult(str(error), EXIT_USAGE)
     for kind, folder in folders.items():
         if not os.access(folder, os.W_OK | os.X_OK):
             advice = "choose another folder with TMPDIR or MR_DATA_FOLDER"
             yield CheckResult(f"the {kind} folder {folder} cannot be written to", 1, advice)
-        elif shortage := DiskRoom([folder], config.disk_keep_mb).shortage():
-            yield CheckResult(shortage, STATUSES["disk"], "free some space in it")
+        elif shortage := DiskSpaceMonitor([folder], config.disk_keep_mb).shortage():
+            yield CheckResult(shortage, EXIT_STATUSES["disk"], "free some space in it")
         else:
             yield CheckResult(f"the {kind} folder {folder} has room")
 
@@ -140,7 +140,7 @@ def _check_expiry(identity: Credentials) -> CheckResult:
         f"the certificates in {identity.folder} are of {identity.loaded.own}, for {days:.0f} days"
     )
     if days < WARN_DAYS:
-        return CheckResult(text, STATUSES["certificates"], ADVICE["certificates"])
+        return CheckResult(text, EXIT_STATUSES["certificates"], ADVICE["certificates"])
     return CheckResult(text)
 
 
@@ -156,9 +156,9 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         report = ring_report(address, certs)
     except NoNodeError as error:
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
-        yield CheckResult(str(error), STATUSES["ring"], advice)
+        yield CheckResult(str(error), EXIT_STATUSES["ring"], advice)
     except ClusterError as error:
-        yield CheckResult(str(error), STATUSES["ring"])
+        yield CheckResult(str(error), EXIT_STATUSES["ring"])
     except ConfigError as error:
         yield CheckResult(str(error), EXIT_USAGE)
     else:
@@ -168,8 +168,10 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     size = len(report.census.ring())
     yield CheckResult(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
-    for finding in findings_of(report):
-        yield CheckResult(f"{finding.word}: {finding.told}", STATUSES[finding.word], finding.advice)
+    for finding in diagnose_ring(report):
+        yield CheckResult(
+            f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
+        )
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"

@@ -14,10 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.findings import STATUSES, Finding, findings_of, told
-from map_reduce.client.cluster.ring_formatting import report_fields, report_text
+from map_reduce.client.cluster.findings import (
+    EXIT_STATUSES,
+    Finding,
+    diagnose_ring,
+    format_findings,
+)
+from map_reduce.client.cluster.ring_formatting import format_ring_report, ring_report_fields
 from map_reduce.client.cluster.ring_report import ring_report
-from map_reduce.client.cluster.stop import tell_as_node
+from map_reduce.client.cluster.stop import send_admin_request
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Unreachable
 from map_reduce.messages import (
     AcceptNodes,
@@ -37,17 +42,17 @@ PING_S_MAX = 4.0
 """After this time, ping does not try again. The health check of the image allows ten seconds."""
 
 
-def status_of(findings: Iterable[Finding]) -> int:
+def exit_status(findings: Iterable[Finding]) -> int:
     """Return the exit status: 0 if there is no problem."""
-    return min((STATUSES[finding.word] for finding in findings), default=0)
+    return min((EXIT_STATUSES[finding.word] for finding in findings), default=0)
 
 
 def _fields(findings: Sequence[Finding]) -> dict[str, Any]:
     return {
         "healthy": not findings,
-        "status": status_of(findings),
+        "status": exit_status(findings),
         "problems": [
-            {**finding._asdict(), "status": STATUSES[finding.word]} for finding in findings
+            {**finding._asdict(), "status": EXIT_STATUSES[finding.word]} for finding in findings
         ],
     }
 
@@ -84,13 +89,15 @@ def ring(
             if left_s <= 0:
                 raise
         else:
-            findings = findings_of(report, nodes, complete=wait_s > 0)
+            findings = diagnose_ring(report, nodes, complete=wait_s > 0)
             if not findings or left_s <= 0:
                 break
         pause.wait(min(POLL_S, max(0.0, left_s)))
     if as_json:
-        return json.dumps(report_fields(report) | _fields(findings), indent=1), status_of(findings)
-    return report_text(report, findings), status_of(findings)
+        return json.dumps(ring_report_fields(report) | _fields(findings), indent=1), exit_status(
+            findings
+        )
+    return format_ring_report(report, findings), exit_status(findings)
 
 
 def accept(address: str | None, certs: Path | None) -> str:
@@ -103,7 +110,7 @@ def accept(address: str | None, certs: Path | None) -> str:
     with open_cluster(address, certs) as access:
         members = access.members()
         for member in members:
-            tell_as_node(access, member, AcceptNodes(), "ring --accept")
+            send_admin_request(access, member, AcceptNodes(), "ring --accept")
     nodes = f"{len(members)} node{'s' if len(members) != 1 else ''}"
     return f"the cluster now counts as complete with {nodes}"
 
@@ -133,8 +140,8 @@ def ping(
             raise
         text, findings = "", [Finding("ring", address, str(error))]
     if as_json:
-        return json.dumps({"address": address} | _fields(findings), indent=1), status_of(findings)
-    return "\n".join([text, *told(findings)]), status_of(findings)
+        return json.dumps({"address": address} | _fields(findings), indent=1), exit_status(findings)
+    return "\n".join([text, *format_findings(findings)]), exit_status(findings)
 
 
 def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
@@ -147,8 +154,8 @@ def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, li
         findings = [
             Finding(problem.word, address, problem.text) for problem in node_status.problems
         ]
-        findings = [finding for finding in findings if finding.word in STATUSES]
-        findings.sort(key=lambda finding: STATUSES[finding.word])
+        findings = [finding for finding in findings if finding.word in EXIT_STATUSES]
+        findings.sort(key=lambda finding: EXIT_STATUSES[finding.word])
         if findings and findings[0].word == "ring":
             return f"{address} answers", findings
         target = FindSuccessor(identifier_bytes(node_status.member.identifier))

@@ -7,15 +7,20 @@ import json
 import sys
 
 from map_reduce.cli.exit_status import EXIT_FAILED
-from map_reduce.client.history.listing import jobs_text
+from map_reduce.client.history.listing import format_job_list
 from map_reduce.client.history.logs import print_logs
-from map_reduce.client.history.records import job_record
-from map_reduce.client.history.replay import again, chosen, kept_functions, print_error
+from map_reduce.client.history.records import find_job_record
+from map_reduce.client.history.replay import (
+    load_stored_functions,
+    print_user_traceback,
+    replay_call,
+    select_call,
+)
 
 
 def list_jobs(options: argparse.Namespace) -> int:
     """Print the running and past jobs."""
-    text = jobs_text(
+    text = format_job_list(
         options.address,
         options.certs_folder,
         as_json=options.json,
@@ -28,7 +33,7 @@ def list_jobs(options: argparse.Namespace) -> int:
 
 def show_job(options: argparse.Namespace) -> int:
     """Print everything that is known about a job."""
-    record = job_record(options.address, options.certs_folder, options.job)
+    record = find_job_record(options.address, options.certs_folder, options.job)
     print(json.dumps(record.as_dict(), indent=1) if options.json else record)
     return 0
 
@@ -41,14 +46,14 @@ def show_logs(options: argparse.Namespace) -> int:
 
 def replay_failure(options: argparse.Namespace) -> int:
     """Call a function of a job again with a record that it failed at."""
-    record = job_record(options.address, options.certs_folder, options.job)
-    call = chosen(record.failed_calls, options.record)
-    functions = kept_functions(record.id, alone=True)
+    record = find_job_record(options.address, options.certs_folder, options.job)
+    call = select_call(record.failed_calls, options.record)
+    functions = load_stored_functions(record.id, alone=True)
     print(f"map-reduce: replaying {call.where}", file=sys.stderr)
     try:
-        result = again(call, *functions, pdb=options.pdb)
+        result = replay_call(call, *functions, pdb=options.pdb)
     except Exception as error:  # noqa: BLE001  the user's function can raise anything
-        print_error(error)
+        print_user_traceback(error)
         return EXIT_FAILED
     if not options.pdb or result is not None:
         print(f"it gives {result!r}")

@@ -23,7 +23,7 @@ FORWARDED_SIGNALS = (
 )
 
 
-def let_node_be_second() -> None:
+def fork_if_init_process() -> None:
     """If this is process 1, return in a child of it; otherwise return at once."""
     if os.getpid() != 1:
         return

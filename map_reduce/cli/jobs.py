@@ -14,13 +14,13 @@ from map_reduce.cli.functions import load_function
 from map_reduce.cli.output import deliver_results, prepare_output
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.jobs import find_job
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.formatting import missed, printable, short
+from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.formatting import format_missing_nodes, printable, short_id
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.submission import Submitted
+from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 CANCEL_S_MAX = 5.0
 """How long a command waits until a job has ended or is deleted."""
@@ -53,13 +53,13 @@ def fetch_results(options: argparse.Namespace) -> int:
 @contextmanager
 def _open_job(
     address: str | None, certs: Path | None, id_prefix: str
-) -> Iterator[tuple[Access, JobSource, JobStatus]]:
+) -> Iterator[tuple[Session, JobPoller, JobStatus]]:
     """Connect to a cluster, and find the job whose id begins with ``id_prefix``.
 
     Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids match.
     """
     with open_cluster(address, certs) as access:
-        source = JobSource(access, find_job(access, id_prefix), None)
+        source = JobPoller(access, find_job(access, id_prefix), None)
         yield access, source, source.status()
 
 
@@ -73,7 +73,7 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
     with _open_job(address, certs, id_prefix) as (access, source, status):
         if status.progress.phase in ENDED:
             return f"{_job_label(status)} had already ended: it is {status.progress.phase}"
-        source.tell(CancelJob(status.job_id))
+        source.send(CancelJob(status.job_id))
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         until_s = time.monotonic() + CANCEL_S_MAX
         while (left_s := until_s - time.monotonic()) > 0:
@@ -84,7 +84,9 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
             if status.progress.phase in ENDED:
                 return f"{_job_label(status)} is {status.progress.phase}"
             pause.wait(POLL_S)
-        nodes = missed(status.waiting_for, [str(member) for member in access.last_members])
+        nodes = format_missing_nodes(
+            status.waiting_for, [str(member) for member in access.last_members]
+        )
         reason = f"; it will end when enough of its nodes are back: it waits for {nodes}" * bool(
             nodes
         )
@@ -100,7 +102,7 @@ def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
     Raises as :func:`_cancel`.
     """
     with _open_job(address, certs, id_prefix) as (_, source, status):
-        source.tell(ReleaseJob(status.job_id))
+        source.send(ReleaseJob(status.job_id))
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         until_s = time.monotonic() + CANCEL_S_MAX
         while time.monotonic() < until_s:
@@ -130,11 +132,11 @@ def _open_results(address: str | None, certs: Path | None, id_prefix: str) -> It
                 f"the cluster runs Python {access.python}, and this is Python {PYTHON}; results "
                 "can be read only with an equal minor version"
             )
-        submitted = Submitted(status.job_id, status.master)
+        submitted = SubmittedJob(status.job_id, status.master)
         job = JobHandle(access, submitted, status.name, show_progress=None)
         job.hold()  # never let go, so fetching does not delete the results
         yield job
 
 
 def _job_label(status: JobStatus) -> str:
-    return f"job {short(status.job_id)} ({printable(status.name)})"
+    return f"job {short_id(status.job_id)} ({printable(status.name)})"

@@ -12,13 +12,13 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, TextIO
 
-from map_reduce.client.formatting import short
+from map_reduce.client.formatting import short_id
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.writers.formats import check_format, unfit
+from map_reduce.writers.formats import check_format, unwritable_error
 from map_reduce.writers.values import json_encoder
 
 RESULTS_AT_A_TIME = 1 << 14
@@ -48,7 +48,7 @@ def prepare_output(
                 file=sys.stderr,
             )
     if folder is not None:
-        place_of(folder).check()
+        open_destination(folder).check()
     elif by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
 
@@ -89,14 +89,14 @@ def plain_warnings() -> Iterator[None]:
 
 def write_job_started(job: JobHandle, flags: str, out: TextIO) -> None:
     """Write the id of a job that runs on a cluster, and the command that cancels it."""
-    cancel = f"map-reduce cancel {short(job.id)}{flags}"
+    cancel = f"map-reduce cancel {short_id(job.id)}{flags}"
     out.write(f"map-reduce: job {job.id} has begun; to end it: {cancel}\n")
 
 
 def write_next_steps(job: JobHandle, flags: str, out: TextIO) -> None:
     """Write what can be done if a function failed with a record or key."""
     out.write(
-        f"To call the function again in a debugger: map-reduce replay {short(job.id)}{flags} "
+        f"To call the function again in a debugger: map-reduce replay {short_id(job.id)}{flags} "
         "--pdb\nTo leave up to ten such records and keys out: --on-bad-record skip:10\n"
     )
 
@@ -142,7 +142,7 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
         try:
             text = f"{encode([key, value])}\n" if as_json else f"{key}\t{value}\n"
         except ValueError as error:
-            raise unfit("JSON" if as_json else "text", key, value, str(error)) from error
+            raise unwritable_error("JSON" if as_json else "text", key, value, str(error)) from error
         try:
             out.write(text)
         except UnicodeEncodeError:

@@ -19,10 +19,10 @@ from map_reduce.cli.flags import (
     add_job_argument,
     add_output_flags,
 )
-from map_reduce.cli.init_process import let_node_be_second
+from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.util.arguments import StoreOnce
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.cli import certs as certs_commands
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
     from map_reduce.cli import status as status_command
     from map_reduce.cli import use as use_command
 else:
-    certs_commands = Late("map_reduce.cli.certs")
-    cluster_commands = Late("map_reduce.cli.cluster")
-    dashboard_command = Late("map_reduce.cli.dashboard")
-    doctor_command = Late("map_reduce.cli.doctor")
-    health_commands = Late("map_reduce.cli.health")
-    history_commands = Late("map_reduce.cli.history")
-    jobs_commands = Late("map_reduce.cli.jobs")
-    node_command = Late("map_reduce.cli.node")
-    run_command = Late("map_reduce.cli.run")
-    status_command = Late("map_reduce.cli.status")
-    use_command = Late("map_reduce.cli.use")
+    certs_commands = LazyModule("map_reduce.cli.certs")
+    cluster_commands = LazyModule("map_reduce.cli.cluster")
+    dashboard_command = LazyModule("map_reduce.cli.dashboard")
+    doctor_command = LazyModule("map_reduce.cli.doctor")
+    health_commands = LazyModule("map_reduce.cli.health")
+    history_commands = LazyModule("map_reduce.cli.history")
+    jobs_commands = LazyModule("map_reduce.cli.jobs")
+    node_command = LazyModule("map_reduce.cli.node")
+    run_command = LazyModule("map_reduce.cli.run")
+    status_command = LazyModule("map_reduce.cli.status")
+    use_command = LazyModule("map_reduce.cli.use")
 
 NODE_DAYS = 365
 """Days that a new certificate is valid, by default."""
@@ -334,7 +334,7 @@ def _add_node(commands: Any) -> None:
 
 
 def _run_node(options: argparse.Namespace) -> int:
-    let_node_be_second()  # before the node's imports, whose memory both processes would use
+    fork_if_init_process()  # before the node's imports, whose memory both processes would use
     return node_command.run_node(options)
 
 

@@ -15,12 +15,12 @@ from map_reduce.cli.output import (
     write_job_started,
     write_next_steps,
 )
-from map_reduce.client.inputs.flags import FLAGS_OF_INPUTS
+from map_reduce.client.inputs.flags import INPUT_FLAGS
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Options
 from map_reduce.session.cluster import flags_for
-from map_reduce.writers.formats import BY_TASKS, split_format
+from map_reduce.writers.formats import TASK_FORMATS, split_format
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -41,7 +41,7 @@ def run_job(options: argparse.Namespace) -> int:
             f"add {' and '.join(missing)}: a function, or a ready-made one such as words and "
             "count; for shell commands use --mapper and --reducer"
         )
-    from map_reduce.client.inputs.flags import files_of
+    from map_reduce.client.inputs.flags import files_from_flags
 
     job_options = Options(
         on_bad_record=options.on_bad_record,
@@ -61,15 +61,15 @@ def run_job(options: argparse.Namespace) -> int:
     prepare_output(options.output, options.format, options.top, options.by)
     output_flags = {"as_json": options.json, "top": options.top, "by": functions.pop("by", None)}
     form = split_format(options.format or "jsonl")[0]
-    if options.output is not None and form in BY_TASKS and output_flags["by"] is None:
+    if options.output is not None and form in TASK_FORMATS and output_flags["by"] is None:
         result_options["save_as"] = options.format or "jsonl"
     with (
         plain_warnings(),
         ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
         paths = ("/dev/stdin" if path == "-" else path for path in options.files)
-        input_flags = {name: getattr(options, name) for name in FLAGS_OF_INPUTS}
-        files = files_of(options.input_format, paths, options.encoding, input_flags)
+        input_flags = {name: getattr(options, name) for name in INPUT_FLAGS}
+        files = files_from_flags(options.input_format, paths, options.encoding, input_flags)
         job = server.startup(files, **functions, **result_options, options=job_options)
         if options.dashboard:
             print(

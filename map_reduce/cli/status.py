@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from map_reduce.client.cluster.status import ClusterStatus, cluster_status
-from map_reduce.client.formatting import column_of, missed, phase_text
+from map_reduce.client.formatting import address_column_width, format_missing_nodes, format_phase
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {
@@ -70,7 +70,7 @@ def status_text(status: ClusterStatus) -> str:
     """Return a table for people, and what the size of the ring means for safety."""
     size = len(status.nodes)
     lines = [f"cluster {status.cluster_id}: {size} node{'s' if size != 1 else ''}", ""]
-    width = column_of([*(node.member for node in status.nodes), *status.silent])
+    width = address_column_width([*(node.member for node in status.nodes), *status.silent])
     lines.append(
         f"{'address':<{width}}{'id':<10}{'pid':>8}{'up':>9}{'busy':>8}{'blocks':>8}{'MB':>8}"
     )
@@ -99,13 +99,13 @@ def status_text(status: ClusterStatus) -> str:
         line = _job(node, job)
         tasks = f"{line['tasks_done']}/{line['tasks_total']}"
         lines.append(
-            f"{job.job_id[:32]:<34}{job.name[:19]:<20}{phase_text(line['phase']):<11}{tasks:>10}"
+            f"{job.job_id[:32]:<34}{job.name[:19]:<20}{format_phase(line['phase']):<11}{tasks:>10}"
             f"{line['records']:>12,}"
         )
         counted = [f"{name} {count:,}" for name, count in job.counters]
         counted += [f"left out {job.skipped:,}"] if job.skipped else []
         if job.waiting_for:
-            counted.append(f"waits for {missed(job.waiting_for, here)}")
+            counted.append(f"waits for {format_missing_nodes(job.waiting_for, here)}")
         counted += [f"{node.member} {job.note}"] if job.note else []
         if counted:
             lines.append(f"    {'; '.join(counted)}")

@@ -7,12 +7,12 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from map_reduce.client.cluster.ring_report import report_of_ring
+from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.discovery import ClusterFile, read_cluster_file, write_cluster_file
 from map_reduce.server.tokens import credentials
-from map_reduce.session.cluster import Access, connect
+from map_reduce.session.cluster import Session, connect
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import cluster_file_path
 
@@ -70,7 +70,7 @@ def _remember(addresses: Sequence[str], certs: Path | None, nodes: int | None, s
     return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
 
 
-def _inspect_ring(access: Access, nodes: int | None) -> tuple[Sequence[Member], str]:
+def _inspect_ring(access: Session, nodes: int | None) -> tuple[Sequence[Member], str]:
     """Return the ring's members, and what is missing until it is whole and has ``nodes`` nodes.
 
     With ``nodes``, each member of the result has answered itself: what a single node knows of the
@@ -79,7 +79,7 @@ def _inspect_ring(access: Access, nodes: int | None) -> tuple[Sequence[Member], 
     members = access.members()
     if nodes is None:
         return members, ""
-    report = report_of_ring(access, [member.address for member in members])
+    report = collect_ring_report(access, [member.address for member in members])
     if (size := len(report.census.places)) != nodes:
         return members, f"it has {size} of {nodes} nodes"
     return [place.member for place in report.census.places], "; ".join(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.errors import (
     ClusterError,
 )
@@ -17,11 +17,11 @@ from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.records.quorums import may_become_quorum
 from map_reduce.records.record import Birth, Record
-from map_reduce.session.cluster import Access
-from map_reduce.session.waiter import Hearing
-from map_reduce.util.lazy import Log
+from map_reduce.session.cluster import Session
+from map_reduce.session.waiter import ChangeWaiter
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 POLL_S = 0.0005
 
@@ -33,7 +33,7 @@ POLL_S_MAX = 0.25
 READ_S_MAX = 2.0
 
 
-def await_acceptance(access: Access, birth: Birth, owner: Member | None) -> bool:
+def await_acceptance(access: Session, birth: Birth, owner: Member | None) -> bool:
     """Wait until a job's record was written.
 
     Args:
@@ -46,13 +46,13 @@ def await_acceptance(access: Access, birth: Birth, owner: Member | None) -> bool
         ClusterError: after 60 seconds neither is certain.
     """
     deadline_s = time.monotonic() + ACCEPT_S_MAX
-    poller = JobSource(access, birth.name, owner)
+    poller = JobPoller(access, birth.name, owner)
     with access.hearing(birth.name) as hearing:
         return _poll_until_accepted(access, birth, poller, hearing, deadline_s)
 
 
 def _poll_until_accepted(
-    access: Access, birth: Birth, poller: JobSource, waiter: Hearing, deadline_s: float
+    access: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter, deadline_s: float
 ) -> bool:
     wait_s = POLL_S
     while True:
@@ -64,7 +64,7 @@ def _poll_until_accepted(
         if wait_s >= POLL_S_MAX:
             if _is_written(access, birth.record()):
                 return True
-            gone = gone_members(access, birth)
+            gone = find_lost_members(access, birth)
             if not may_become_quorum(gone, (birth.members,)):
                 log.warning(
                     "job %s: before it began, it lost the nodes %s",
@@ -82,10 +82,10 @@ def _poll_until_accepted(
         wait_s = min(2 * wait_s, POLL_S_MAX)
 
 
-def gone_members(access: Access, birth: Birth) -> tuple[Replica, ...]:
+def find_lost_members(access: Session, birth: Birth) -> tuple[Replica, ...]:
     """Return the first members that have lost their memory, or are silent and have left the
     ring."""
-    replies = access.records.sights(birth.members)
+    replies = access.records.probe_replicas(birth.members)
     silent = [member for member in birth.members if member not in replies]
     in_ring = {member.address for member in access.members()} if silent else set()
     return tuple(
@@ -96,7 +96,7 @@ def gone_members(access: Access, birth: Birth) -> tuple[Replica, ...]:
     )
 
 
-def _has_master(poller: JobSource, hold_s: float) -> bool:
+def _has_master(poller: JobPoller, hold_s: float) -> bool:
     try:
         return poller.status(hold_s=hold_s, begun=False).epoch > 0
     except ClusterError as error:  # those that should know it are not there now, or not yet told
@@ -104,7 +104,7 @@ def _has_master(poller: JobSource, hold_s: float) -> bool:
         return False
 
 
-def _is_written(access: Access, record: Record) -> bool:
+def _is_written(access: Session, record: Record) -> bool:
     try:
         state = access.records.read(record, within_s=READ_S_MAX)
     except ClusterError as error:

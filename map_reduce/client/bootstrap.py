@@ -17,14 +17,14 @@ from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from map_reduce.server.discovery import Found
-    from map_reduce.session.cluster import Access
+    from map_reduce.server.discovery import ClusterLocation
+    from map_reduce.session.cluster import Session
 
 EMBEDDED = "embedded"
 """Used instead of an address: a node in this process, even if a cluster is known."""
 
 
-def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Access, str]:
+def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:
     """Find a cluster or start a node here; also return a description for people."""
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
         from map_reduce.engines.opening import open_engine  # few scripts need it
@@ -58,13 +58,13 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
     return access, f"no cluster, so this process runs its own node with {workers}{ignored}"
 
 
-def _start_embedded(slots: int | None) -> tuple[Access, int]:
+def _start_embedded(slots: int | None) -> tuple[Session, int]:
     """Start a node in this process; also return its number of workers."""
-    interpreter = embedded.begin()
+    interpreter = embedded.prestart_interpreter()
     try:
-        from map_reduce.util.gc_pause import not_collecting
+        from map_reduce.util.gc_pause import gc_paused
 
-        with not_collecting():  # most of it is imports, while workers start
+        with gc_paused():  # most of it is imports, while workers start
             from dataclasses import replace
 
             from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -100,7 +100,7 @@ def _import_for_first_job() -> None:
     import map_reduce.pickling.changes  # noqa: F401
 
 
-def _discover(address: str | None) -> Found | None:
+def _discover(address: str | None) -> ClusterLocation | None:
     if address == EMBEDDED or (address is None and not may_know_a_cluster()):
         return None
     if address is None and _is_a_task():
@@ -112,22 +112,22 @@ def _discover(address: str | None) -> Found | None:
 
 def _is_a_task() -> bool:
     """Whether this is a worker process for which no cluster was named."""
-    from map_reduce.pickling.process_state import HERE
+    from map_reduce.pickling.process_state import PROCESS
 
-    return HERE.is_worker and not os.environ.get(ADDRESS_VARIABLE)
+    return PROCESS.is_worker and not os.environ.get(ADDRESS_VARIABLE)
 
 
-def _connect(found: Found, address: str | None, certs: str | Path | None) -> Access:
+def _connect(found: ClusterLocation, address: str | None, certs: str | Path | None) -> Session:
     """Connect to a cluster. The imports are late, because an embedded node needs no network."""
     from map_reduce.errors import ClusterError
-    from map_reduce.util.gc_pause import not_collecting
+    from map_reduce.util.gc_pause import gc_paused
 
-    with not_collecting():  # most of it is imports
+    with gc_paused():  # most of it is imports
         from map_reduce.server.configs import NodeConfig
-        from map_reduce.session.cluster import connect_found
+        from map_reduce.session.cluster import connect_to_location
 
         packing = bool(NodeConfig.from_environment().compression)
-        access = connect_found(found, address, certs, packing=packing)
+        access = connect_to_location(found, address, certs, packing=packing)
     with contextlib.suppress(ClusterError):
         access.members()  # learns the other nodes, in case this one dies
     return access

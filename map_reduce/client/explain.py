@@ -14,20 +14,20 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.formatting import size_text, time_text
+from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
 
-WATCHED_S_MIN = 0.5
+SAMPLED_S_MIN = 0.5
 """Less than ten samples of the workers: no share is shown, because it would be a guess."""
 
-HOT_PARTITION = 4.0
+PARTITION_SKEW_HIGH = 4.0
 
-SHUFFLE_MUCH = 1.0
+SHUFFLE_RATIO_HIGH = 1.0
 
-SLOW_TASK = 3.0
+TASK_SKEW_HIGH = 3.0
 
 PROFILE_LINES_MAX = 15
 
@@ -103,7 +103,7 @@ class JobReport(msgspec.Struct, frozen=True):
         if share is not None:
             share_text = f"{share:.0%} of their time in your functions"
         sizes = ", ".join(
-            f"{what} {size_text(size)}"
+            f"{what} {format_size(size)}"
             for what, size in (
                 ("read", self.read_bytes),
                 ("shuffled", self.shuffled_bytes),
@@ -114,9 +114,9 @@ class JobReport(msgspec.Struct, frozen=True):
         repeated = f"{self.repeated:,} repeated" if self.repeated else "none repeated"
         masters = f"; {self.masters} masters, attempts are the last one's"
         return (
-            f"{self.name}: {self.phase} in {time_text(self.time_s)}, "
+            f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.speed_up:.2f} × one core "
-            f"({time_text(self.cpu_s)} of processor time in its tasks, {share_text}); "
+            f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
             f"{sizes}; {self.attempts:,} attempts at {self.tasks:,} tasks, {repeated}"
             f"{masters if self.masters > 1 else ''}"
         )
@@ -124,7 +124,7 @@ class JobReport(msgspec.Struct, frozen=True):
 
 def user_code_share(figures: Figures) -> float | None:
     """Return the share of the workers' time spent in the user's functions; None if unknown."""
-    if figures.watched_s < WATCHED_S_MIN:
+    if figures.watched_s < SAMPLED_S_MIN:
         return None
     return figures.in_user_code_s / figures.watched_s
 
@@ -187,7 +187,7 @@ def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
     yield "  in your functions: own time, total time"
     for function in functions[:PROFILE_LINES_MAX]:
         name = "".join(letter if letter.isprintable() else "?" for letter in function.name)
-        own, total = time_text(function.own_s), time_text(function.total_s)
+        own, total = format_duration(function.own_s), format_duration(function.total_s)
         yield f"    {own:>8} {total:>8}  {name}"
 
 
@@ -241,28 +241,34 @@ class Explanation:
         at_most, roughly = ("at most ", "about ") if estimated else ("", "")
         maps = self.splits.count if estimated else self.map_tasks.count
         rows = [
-            ("input", size_text(self.input_bytes), _format_spread(self.splits, "split")),
-            ("map", _format_count(maps, "task"), _format_spread(self.map_tasks, "", time_text)),
+            ("input", format_size(self.input_bytes), _format_spread(self.splits, "split")),
+            (
+                "map",
+                _format_count(maps, "task"),
+                _format_spread(self.map_tasks, "", format_duration),
+            ),
         ]
         if estimated:
             rows[-1] = ("map", _format_count(maps, "task"), "")
         if is_single_task:
             rows.append(("shuffle", "none", "one task maps and reduces"))
         else:
-            shuffled = f"{at_most}{size_text(self.shuffled_bytes)}"
+            shuffled = f"{at_most}{format_size(self.shuffled_bytes)}"
             rows.append(("shuffle", shuffled, _format_spread(self.partitions, "partition")))
         if estimated and not is_single_task:
             rows.append(("reduce", f"{at_most}{_format_count(self.reduce_tasks_max, 'task')}", ""))
         elif not is_single_task:
             tasks = _format_count(self.reduce_tasks.count, "task")
             rows.append(("reduce", tasks, _format_spread(self.reduce_tasks, "")))
-            rows.append(("", "", _format_spread(self.reduce_times, "", time_text)))
+            rows.append(("", "", _format_spread(self.reduce_times, "", format_duration)))
         share = self.user_code_share
         share_text = "" if share is None else f"{share:.0%} of the workers' time in your functions"
-        rows.append(("time", f"{roughly}{time_text(self.cpu_s)} of processor time", share_text))
+        rows.append(
+            ("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)
+        )
         if estimated and self.slots:
             slots = _format_count(self.slots, "slot")
-            duration = f"about {time_text(self.cpu_s / self.slots)} on {slots}"
+            duration = f"about {format_duration(self.cpu_s / self.slots)} on {slots}"
             rows.append(("", duration, "if nothing else runs"))
         lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
         lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
@@ -271,7 +277,7 @@ class Explanation:
         return "\n".join(lines)
 
 
-def measured(
+def explain_measured(
     figures: Figures,
     phase: str,
     *,
@@ -296,7 +302,7 @@ def measured(
     return dataclasses.replace(explanation, functions=function_times(stacks))
 
 
-def estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
+def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
     """Estimate a job over all of the input from the figures of a job over a sample."""
     splits = spread(sample.split_bytes)
     total = int(splits.total)
@@ -351,7 +357,10 @@ def _build_explanation(
 
 def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     advice = []
-    if explanation.partitions.skew > HOT_PARTITION and explanation.partitions.largest > 1 << 20:
+    if (
+        explanation.partitions.skew > PARTITION_SKEW_HIGH
+        and explanation.partitions.largest > 1 << 20
+    ):
         share = explanation.partitions.largest / explanation.partitions.total
         advice.append(
             f"one partition has {share:.0%} of what is shuffled: one key has far more values than "
@@ -361,7 +370,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     if (
         combines is False
         and explanation.input_bytes
-        and explanation.shuffled_bytes > SHUFFLE_MUCH * explanation.input_bytes
+        and explanation.shuffled_bytes > SHUFFLE_RATIO_HIGH * explanation.input_bytes
     ):
         advice.append(
             "the job shuffles more data than it reads: pass combine= if reducing partial results "
@@ -370,11 +379,11 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     if (
         explanation.kind != "estimated"
         and explanation.map_tasks.count > 2
-        and explanation.map_tasks.skew > SLOW_TASK
+        and explanation.map_tasks.skew > TASK_SKEW_HIGH
     ):
         advice.append(
-            f"one map task took {time_text(explanation.map_tasks.largest)}, the middle one "
-            f"{time_text(explanation.map_tasks.median)}"
+            f"one map task took {format_duration(explanation.map_tasks.largest)}, the middle one "
+            f"{format_duration(explanation.map_tasks.median)}"
         )
     if explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
@@ -389,7 +398,7 @@ def _format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = size_text) -> str:
+def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = format_size) -> str:
     """Describe how even some sizes are; ``noun`` names them if the text before does not."""
     if not sizes.count:
         return ""

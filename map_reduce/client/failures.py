@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from map_reduce import errors
-from map_reduce.messages import (
-    Failure,
-)
+from map_reduce.messages import Failure
 from map_reduce.shipping.items import unpickle
 
 
-def error_of(failure: Failure) -> errors.MapReduceError:
+def to_exception(failure: Failure) -> errors.MapReduceError:
     """Return the exception for a failure, with the user's own exception as its cause if it has
     one."""
     error_type = getattr(errors, failure.kind, None)

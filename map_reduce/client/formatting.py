@@ -8,14 +8,14 @@ from datetime import datetime
 
 from map_reduce.messages.identifiers import Member
 
-SHORT = 8
+SHORT_ID_LENGTH = 8
 
-ID_SHOWN = 12
+LISTED_ID_LENGTH = 12
 
 
-def short(job_id: str) -> str:
+def short_id(job_id: str) -> str:
     """Return the beginning of an id, long enough for people to distinguish jobs."""
-    return job_id[:SHORT]
+    return job_id[:SHORT_ID_LENGTH]
 
 
 def printable(text: str) -> str:
@@ -24,12 +24,12 @@ def printable(text: str) -> str:
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
-def column_of(members: Iterable[Member]) -> int:
+def address_column_width(members: Iterable[Member]) -> int:
     """Return the width of the column for these addresses; names of pods, for example, are long."""
     return max([20, *(len(str(member)) for member in members)]) + 2
 
 
-def missed(waiting_for: Iterable[object], answering: Collection[str]) -> str:
+def format_missing_nodes(waiting_for: Iterable[object], answering: Collection[str]) -> str:
     """Return the nodes that a job waits for, as text.
 
     Each is named by the last address that is known. It can have moved since: if it was followed
@@ -45,12 +45,12 @@ def missed(waiting_for: Iterable[object], answering: Collection[str]) -> str:
     return " and ".join(names)
 
 
-def phase_text(phase: str) -> str:
+def format_phase(phase: str) -> str:
     """Return a phase as people read it."""
     return "waiting" if phase == "watched" else phase
 
 
-def size_text(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Return a size with three digits and a decimal unit."""
     for unit in ("B", "kB", "MB", "GB"):
         if size_bytes < 999.5:
@@ -59,13 +59,13 @@ def size_text(size_bytes: float) -> str:
     return f"{size_bytes:,.3g} TB"
 
 
-def time_text(time_s: float) -> str:
+def format_duration(time_s: float) -> str:
     """Return milliseconds below one second, whole seconds from 100 s on."""
     if time_s < 0.9995:
         return f"{time_s * 1000:.3g} ms"
     return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"
 
 
-def clock_text(at_s: float) -> str:
+def format_timestamp(at_s: float) -> str:
     """Return a time since 1970 on the user's clock."""
     return datetime.fromtimestamp(at_s).strftime("%Y-%m-%d %H:%M")

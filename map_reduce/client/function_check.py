@@ -12,7 +12,7 @@ import threading
 import time
 from functools import partial
 
-from map_reduce.client.failures import error_of
+from map_reduce.client.failures import to_exception
 from map_reduce.errors import (
     BadKeyError,
     ClusterError,
@@ -34,11 +34,11 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.session.cluster import Access
-from map_reduce.session.waiter import Hearing
-from map_reduce.util.lazy import Log
+from map_reduce.session.cluster import Session
+from map_reduce.session.waiter import ChangeWaiter
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 CHECK_S_MAX = 10.0
 """How long a submission waits at most for the check of its functions."""
@@ -57,7 +57,7 @@ WORKERS_DIED_MAX = 2
 class FunctionCheck:
     """Runs the checks of one job's functions."""
 
-    def __init__(self, access: Access, job_id: str, functions: Functions) -> None:
+    def __init__(self, access: Session, job_id: str, functions: Functions) -> None:
         self._access = access
         self._job_id = job_id
         self._functions = functions
@@ -101,7 +101,7 @@ class FunctionCheck:
         workers_died = 0
         position = identifier_of(self._job_id)
         while time.monotonic() < deadline_s:
-            for member in self._access.patiently(partial(self._access.locate, position)):
+            for member in self._access.with_retries(partial(self._access.locate, position)):
                 try:
                     return self._run_on(member, sample, deadline_s)
                 except WorkerDiedError:
@@ -126,11 +126,11 @@ class FunctionCheck:
         with self._access.hearing(check_id) as waiter:
             verdict = self._await_verdict(member, check_id, waiter, deadline_s)
         if verdict.failure is not None:
-            raise error_of(verdict.failure)
+            raise to_exception(verdict.failure)
         return verdict.sampled
 
     def _await_verdict(
-        self, member: Member, check_id: str, waiter: Hearing, deadline_s: float
+        self, member: Member, check_id: str, waiter: ChangeWaiter, deadline_s: float
     ) -> CheckVerdict:
         pause_s = CHECK_POLL_S_MIN
         while (left_s := deadline_s - time.monotonic()) > 0:

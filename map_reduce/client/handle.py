@@ -15,23 +15,23 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.failures import error_of
-from map_reduce.client.inputs.dataset import InRing
+from map_reduce.client.failures import to_exception
+from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.progress import JobProgress
-from map_reduce.client.progress_bar import Bar
-from map_reduce.client.results.fetch import ResultPairs, fetch_result, form_of, splits_of
+from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.results.fetch import ResultPairs, fetch_result, parts_to_splits, saved_format
 from map_reduce.client.results.reader import ResultReader
-from map_reduce.client.submission import Submitted
+from map_reduce.client.submission import SubmittedJob
 from map_reduce.client.user_warnings import warn
 from map_reduce.counters import STRAY_QUOTES
 from map_reduce.errors import JobError, MapReduceError, UserCodeError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus
 from map_reduce.pickling.broadcast import Broadcast
-from map_reduce.session.cluster import Access
-from map_reduce.util.lazy import Late, Log
+from map_reduce.session.cluster import Session
+from map_reduce.util.lazy import LazyLogger, LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client import explain, interrupts, notebook
@@ -42,25 +42,25 @@ if TYPE_CHECKING:
     from map_reduce.client.results import destinations, save
     from map_reduce.writers import arrow, formats, pandas_frames
 else:  # a small job that succeeds needs none of these
-    explain = Late("map_reduce.client.explain")
-    interrupts = Late("map_reduce.client.interrupts")
-    notebook = Late("map_reduce.client.notebook")
-    logs = Late("map_reduce.client.history.logs")
-    records = Late("map_reduce.client.history.records")
-    replay = Late("map_reduce.client.history.replay")
-    destinations = Late("map_reduce.client.results.destinations")
-    save = Late("map_reduce.client.results.save")
-    arrow = Late("map_reduce.writers.arrow")
-    pandas_frames = Late("map_reduce.writers.pandas_frames")
-    formats = Late("map_reduce.writers.formats")
+    explain = LazyModule("map_reduce.client.explain")
+    interrupts = LazyModule("map_reduce.client.interrupts")
+    notebook = LazyModule("map_reduce.client.notebook")
+    logs = LazyModule("map_reduce.client.history.logs")
+    records = LazyModule("map_reduce.client.history.records")
+    replay = LazyModule("map_reduce.client.history.replay")
+    destinations = LazyModule("map_reduce.client.results.destinations")
+    save = LazyModule("map_reduce.client.results.save")
+    arrow = LazyModule("map_reduce.writers.arrow")
+    pandas_frames = LazyModule("map_reduce.writers.pandas_frames")
+    formats = LazyModule("map_reduce.writers.formats")
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 CANCEL_S_MAX = 1.0
 """How long an interrupted client waits for the end of the job that it cancelled."""
 
 
-class JobHandle(InRing):
+class JobHandle(StoredInput):
     """A submitted job. Always true, so that ``if server.startup(...)`` reads well.
 
     It can be the input of another job: ``server.startup(job, map, reduce)``.
@@ -68,15 +68,15 @@ class JobHandle(InRing):
 
     def __init__(
         self,
-        access: Access,
-        submitted: Submitted,
+        access: Session,
+        submitted: SubmittedJob,
         name: str,
         *,
         show_progress: bool | None,
         keeper: object = None,
         began_s: float | None = None,
         combines: bool | None = None,
-        reads: Sequence[InRing] = (),
+        reads: Sequence[StoredInput] = (),
         outlives: bool = True,
         job: Job | None = None,
     ) -> None:
@@ -194,7 +194,7 @@ class JobHandle(InRing):
         """
         status = self._monitor.status(tally=True)
         stacks = status.tally.stacks
-        return explain.measured(
+        return explain.explain_measured(
             status.figures, status.progress.phase, combines=self._combines, stacks=stacks
         )
 
@@ -228,10 +228,10 @@ class JobHandle(InRing):
             Exception: what the function raises.
         """
         status = self._monitor.status(tally=True)
-        call = replay.chosen(replay.calls_of(status.failure, status.tally), number)
+        call = replay.select_call(replay.list_failed_calls(status.failure, status.tally), number)
         if self._job is not None:
-            return replay.again(call, self._job.map, self._job.reduce, pdb=pdb)
-        return replay.again(call, *replay.kept_functions(self.id), pdb=pdb)
+            return replay.replay_call(call, self._job.map, self._job.reduce, pdb=pdb)
+        return replay.replay_call(call, *replay.load_stored_functions(self.id), pdb=pdb)
 
     def result(self, timeout_s: float | None = None) -> dict[Any, Any]:
         """Wait for the end of the job, and return a dict: {key: the value that reduce returned for
@@ -287,9 +287,9 @@ class JobHandle(InRing):
             ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
             MapReduceError: others, as :meth:`result` does.
         """
-        arrow.pyarrow()  # fails now if it is missing, not after the job has ended
+        arrow.require_pyarrow()  # fails now if it is missing, not after the job has ended
         results = self.result(timeout_s)
-        return arrow.table_of([*results], [*results.values()], names)
+        return arrow.build_table([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
@@ -360,15 +360,15 @@ class JobHandle(InRing):
         """
         if format:
             formats.check_format(format)
-        destination = destinations.place_of(folder, storage_options)
+        destination = destinations.open_destination(folder, storage_options)
         destination.check()
         status = self._await_unfetched(timeout_s)
-        saved_as = "" if status is None else form_of(status)
-        destinations.warn_of_name(folder, saved_as or format or "jsonl")
+        saved_as = "" if status is None else saved_format(status)
+        destinations.warn_of_misleading_name(folder, saved_as or format or "jsonl")
         if status is not None and saved_as:
             self._reader.check_files_match(status, format, by_key=by is not None)
             parts = self._reader.parts(status)
-            files = save.save_written(parts, destination, saved_as, self._access)
+            files = save.save_task_files(parts, destination, saved_as, self._access)
         else:
             files = save.save(self._batches_by_part(status), destination, format or "jsonl", by)
         if status is not None:
@@ -406,7 +406,7 @@ class JobHandle(InRing):
             if self._monitor.is_released:
                 raise JobError(f"the results of job {self.id} were released; start it again")
             self._reader.check_has_pairs(status)
-            return RingInput(splits_of(self._reader.parts(status)))
+            return RingInput(parts_to_splits(self._reader.parts(status)))
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""
@@ -434,7 +434,7 @@ class JobHandle(InRing):
     def _on_interrupt(self, interrupt: KeyboardInterrupt) -> None:
         """If the job ends with this process, cancel it and delete its data."""
         running = [self] if self._outlives and self.is_running else []
-        interrupts.give_up(self._access, interrupt, running)
+        interrupts.handle_interrupt(self._access, interrupt, running)
         if self._access.is_embedded:
             with contextlib.suppress(MapReduceError):
                 self._monitor.wait(time.monotonic(), CANCEL_S_MAX)
@@ -444,10 +444,12 @@ class JobHandle(InRing):
         """Return the final status. If the job has failed, delete its data and raise its error."""
         status = self._monitor.wait(start_s, timeout_s)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
-            replay.keep_quietly(self.id, self._job, replay.calls_of(status.failure, status.tally))
+            replay.store_for_replay(
+                self.id, self._job, replay.list_failed_calls(status.failure, status.tally)
+            )
         if status.failure is not None:
             self._finish()
-            raise error_of(status.failure)
+            raise to_exception(status.failure)
         if not self._has_warned and STRAY_QUOTES in dict(status.tally.counters):
             self._has_warned = True
             warn(
@@ -491,7 +493,7 @@ class JobHandle(InRing):
         if self._has_shown_report:
             return
         self._has_shown_report = True
-        bar = Bar(self.name, self._show_progress)
+        bar = ProgressBar(self.name, self._show_progress)
         progress = self._monitor.status(tally=True).progress
         if bar.is_due(self._monitor.timer.duration_s(progress)):
             bar.print_line(f"map-reduce: {self.report}")

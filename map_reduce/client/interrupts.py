@@ -17,17 +17,17 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
-from map_reduce.client.cluster.jobs import jobs_of
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.formatting import printable, short
+from map_reduce.client.cluster.jobs import list_cluster_jobs
+from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.formatting import printable, short_id
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
-NAMED_MAX = 5
+LISTED_JOBS_MAX = 5
 
 
-TOLD = "_told_by_map_reduce"
+HANDLED_MARK = "_told_by_map_reduce"
 """An attribute that marks handled interrupts, because they pass several of our functions."""
 
 
@@ -51,8 +51,8 @@ class StartedJob(NamedJob, Protocol):
     def state(self) -> str: ...
 
 
-def give_up(
-    access: Access, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
+def handle_interrupt(
+    access: Session, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
 ) -> None:
     """Handle an interrupt once, and tell the user on standard error.
 
@@ -60,44 +60,44 @@ def give_up(
         running: jobs on a cluster; the user could believe that they have ended.
         fallback: message if there is nothing to say about jobs.
     """
-    if getattr(interrupt, TOLD, False):
+    if getattr(interrupt, HANDLED_MARK, False):
         return
-    setattr(interrupt, TOLD, True)
+    setattr(interrupt, HANDLED_MARK, True)
     if access.is_embedded:
-        undisturbed(partial(_cancel_all, access, fallback))
+        run_uninterrupted(partial(_cancel_all, access, fallback))
     elif running:
-        say(_format_still_running(access, running))
+        print_notice(_format_still_running(access, running))
     elif fallback:
-        say(fallback)
+        print_notice(fallback)
 
 
-def undisturbed(action: Callable[[], None]) -> None:
+def run_uninterrupted(action: Callable[[], None]) -> None:
     """Run the action in a thread and wait for it; a further interrupt ends only the waiting."""
     thread = threading.Thread(target=action, name="map-reduce-interrupted")
     thread.start()
     thread.join()
 
 
-def _cancel_all(access: Access, fallback: str) -> None:
+def _cancel_all(access: Session, fallback: str) -> None:
     """Cancel all jobs of the node in this process, so that the next job has all its workers."""
     cancelled = []
     try:
-        for job in jobs_of(access):
+        for job in list_cluster_jobs(access):
             if job.phase not in ENDED:
-                JobSource(access, job.id, None).tell(CancelJob(job.id))
+                JobPoller(access, job.id, None).send(CancelJob(job.id))
                 cancelled.append(job)
     except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
         fallback = f"interrupted; the node in this process has ended with its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
-        say(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")
+        print_notice(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")
     elif fallback:
-        say(fallback)
+        print_notice(fallback)
 
 
-def _format_still_running(access: Access, running: Sequence[NamedJob]) -> str:
+def _format_still_running(access: Session, running: Sequence[NamedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
-    job_id = short(running[0].id)
+    job_id = short_id(running[0].id)
     flags = access.flags
     verb = "is" if len(running) == 1 else "are"
     return (
@@ -110,17 +110,17 @@ def _format_still_running(access: Access, running: Sequence[NamedJob]) -> str:
 
 
 def _format_jobs(jobs: Sequence[NamedJob]) -> str:
-    names = [f"{short(job.id)} ({printable(job.name)})" for job in jobs[:NAMED_MAX]]
-    names += [f"{len(jobs) - NAMED_MAX} more"] if len(jobs) > NAMED_MAX else []
+    names = [f"{short_id(job.id)} ({printable(job.name)})" for job in jobs[:LISTED_JOBS_MAX]]
+    names += [f"{len(jobs) - LISTED_JOBS_MAX} more"] if len(jobs) > LISTED_JOBS_MAX else []
     return f"job{'s' if len(jobs) > 1 else ''} {', '.join(names)}"
 
 
-def say(text: str) -> None:
+def print_notice(text: str) -> None:
     if sys.stderr is not None:
         print(f"map-reduce: {text}", file=sys.stderr, flush=True)
 
 
-def unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
+def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
     """Return the jobs that still run, as far as the cluster tells."""
     running = []
     for job in list(jobs):
@@ -130,10 +130,10 @@ def unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
     return running
 
 
-def tell_of_lost(jobs: Iterable[StartedJob]) -> None:
+def warn_of_unfinished(jobs: Iterable[StartedJob]) -> None:
     """Warn of jobs that have not ended, because their node is about to close."""
-    for job in unfinished(jobs):
-        say(
-            f"job {short(job.id)} ({printable(job.name)}) has not ended, and stops now because "
+    for job in find_unfinished(jobs):
+        print_notice(
+            f"job {short_id(job.id)} ({printable(job.name)}) has not ended, and stops now because "
             "this script ends: wait for it with result(), save() or wait()"
         )

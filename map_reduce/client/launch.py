@@ -10,33 +10,33 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
-from map_reduce.client.inputs.describe import held, read_input, read_inputs
-from map_reduce.client.submission import Submitted, store, submit
+from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
+from map_reduce.client.submission import SubmittedJob, submit, submit_dataset
 from map_reduce.job import Job, Options
-from map_reduce.session.cluster import Access
-from map_reduce.util.lazy import Late
+from map_reduce.session.cluster import Session
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client import explain
     from map_reduce.client.inputs import sampling
 else:  # only for estimates
-    explain = Late("map_reduce.client.explain")
-    sampling = Late("map_reduce.client.inputs.sampling")
+    explain = LazyModule("map_reduce.client.explain")
+    sampling = LazyModule("map_reduce.client.inputs.sampling")
 
 
 def start_job(
-    access: Access, job: Job, data: Any, *, show_progress: bool | None, keeper: object
+    access: Session, job: Job, data: Any, *, show_progress: bool | None, keeper: object
 ) -> JobHandle:
     """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
     began_s = time.monotonic()
     with contextlib.ExitStack() as undo:
-        pinned = held(data)
+        pinned = pin_inputs(data)
         for part in pinned:
             undo.callback(part.let_go)
-        sources = read_inputs(data, may_leave_out=job.options.skip is not None)
+        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
         slots, loads = access.capacity()
         submitted = submit(access, job, sources, slots, loads)
         undo.pop_all()
@@ -54,11 +54,11 @@ def start_job(
 
 
 def attach_job(
-    access: Access, job_id: str, *, show_progress: bool | None, keeper: object
+    access: Session, job_id: str, *, show_progress: bool | None, keeper: object
 ) -> JobHandle:
     """Return a handle for a job that the cluster already has."""
-    status = JobSource(access, job_id, None).status()
-    submitted = Submitted(job_id, status.master)
+    status = JobPoller(access, job_id, None).status()
+    submitted = SubmittedJob(job_id, status.master)
     return JobHandle(access, submitted, status.name, show_progress=show_progress, keeper=keeper)
 
 
@@ -67,29 +67,29 @@ def dataset_job(name: str, ttl_s: float) -> Job:
     return Job(no_map, no_reduce, None, name or "dataset", Options(result_ttl_s=ttl_s))
 
 
-def store_dataset(access: Access, job: Job, data: Any, *, keeper: object) -> Dataset:
+def store_dataset(access: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
     slots, loads = access.capacity()
-    submitted, splits = store(access, job, read_input(data), slots, loads)
+    submitted, splits = submit_dataset(access, job, describe_input(data), slots, loads)
     handle = JobHandle(access, submitted, job.name, show_progress=False, keeper=keeper)
     return Dataset(handle, submitted.job_id, splits)
 
 
 def estimate_job(
-    access: Access, job: Job, data: Any, share: float, *, keeper: object
+    access: Session, job: Job, data: Any, share: float, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its figures up to all of the data."""
     with contextlib.ExitStack() as cleanup:
-        for part in held(data):
+        for part in pin_inputs(data):
             cleanup.callback(part.let_go)
         slots, loads = access.capacity()
-        sources = read_inputs(data, may_leave_out=job.options.skip is not None)
-        sample = sampling.sample_of(sources, share, slots, access.cluster.items_per_chunk)
+        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+        sample = sampling.sample_inputs(sources, share, slots, access.cluster.items_per_chunk)
         submitted = submit(access, job, [sample], slots, loads)
         handle = JobHandle(
             access, submitted, job.name, show_progress=False, keeper=keeper, outlives=False
         )
         cleanup.callback(handle.release)
         handle.wait()
-        status = JobSource(access, handle.id, submitted.master).status(tally=True)
-    return explain.estimated(status.figures, sample, combines=job.combine is not None)
+        status = JobPoller(access, handle.id, submitted.master).status(tally=True)
+    return explain.explain_estimated(status.figures, sample, combines=job.combine is not None)

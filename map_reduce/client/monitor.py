@@ -12,19 +12,19 @@ import math
 import time
 from collections.abc import Sequence
 
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.formatting import missed, short
-from map_reduce.client.inputs.dataset import InRing
-from map_reduce.client.progress import JobProgress, TimeSeen
-from map_reduce.client.progress_bar import Bar
-from map_reduce.client.submission import Submitted
+from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.formatting import format_missing_nodes, short_id
+from map_reduce.client.inputs.dataset import StoredInput
+from map_reduce.client.progress import JobProgress, JobTimer
+from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, JobError, JobLostError, JobTimeoutError
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.session.cluster import Access
-from map_reduce.util.lazy import Log
+from map_reduce.session.cluster import Session
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
 """If no node tells the client when the job has ended, the pause between two questions is a share of
@@ -49,22 +49,22 @@ class JobMonitor:
 
     def __init__(
         self,
-        access: Access,
-        submitted: Submitted,
+        access: Session,
+        submitted: SubmittedJob,
         name: str,
         *,
         show_progress: bool | None,
         began_s: float | None,
-        inputs: Sequence[InRing],
+        inputs: Sequence[StoredInput],
     ) -> None:
-        self.timer = TimeSeen(began_s)
+        self.timer = JobTimer(began_s)
         self.is_released = False
         self._access = access
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
         self._inputs = list(inputs)
-        self._poller = JobSource(access, submitted.job_id, submitted.master)
+        self._poller = JobPoller(access, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
 
     @property
@@ -97,7 +97,7 @@ class JobMonitor:
         """Cancel the job, unless it is known to have ended. Raises ClusterError."""
         if self._final_status is None:
             self._access.check_usable()
-            self._poller.tell(CancelJob(self._job_id))
+            self._poller.send(CancelJob(self._job_id))
 
     def release(self) -> None:
         """Ask the cluster to delete the job. If that fails, the job expires later by itself."""
@@ -124,7 +124,7 @@ class JobMonitor:
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         lost_since_s: float | None = None  # since when no node has answered
         blocked_since_s: float | None = None  # since when the job waits for nodes
-        bar = Bar(self._name, self._show_progress)
+        bar = ProgressBar(self._name, self._show_progress)
         redraw_s = POLL_S_MAX if bar.is_shown else HOLD_S_MAX
         with bar, self._access.hearing(self._job_id) as waiter:
             while True:
@@ -166,12 +166,14 @@ class JobMonitor:
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
 
-    def _warn_of_missing_nodes(self, status: JobStatus, bar: Bar) -> None:
-        nodes = missed(status.waiting_for, [str(member) for member in self._access.last_members])
+    def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
+        nodes = format_missing_nodes(
+            status.waiting_for, [str(member) for member in self._access.last_members]
+        )
         text = (
-            f"job {short(self._job_id)} waits for {nodes}: most nodes with its state do not "
+            f"job {short_id(self._job_id)} waits for {nodes}: most nodes with its state do not "
             "answer. Start them again; if they are lost for good, delete the job: "
-            f"map-reduce release {short(self._job_id)}{self._access.flags}"
+            f"map-reduce release {short_id(self._job_id)}{self._access.flags}"
         )
         if bar.is_shown:
             bar.print_line(f"map-reduce: {text}")
@@ -186,7 +188,7 @@ class JobMonitor:
             )
         return (
             f"the ServerInterface of job {self._job_id} was closed. The job is still running: "
-            f'ServerInterface().attach("{short(self._job_id)}") follows it'
+            f'ServerInterface().attach("{short_id(self._job_id)}") follows it'
         )
 
     def _unpin_inputs(self) -> None:

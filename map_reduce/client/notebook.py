@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any
 
-from map_reduce.client.failures import error_of
+from map_reduce.client.failures import to_exception
 from map_reduce.client.progress import JobProgress
-from map_reduce.client.progress_bar import bar_html, display_of_kernel, escape
+from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
 
@@ -55,7 +55,7 @@ class JobCard:
         Raises:
             NotImplementedError: this is no notebook; IPython then displays the job in another way.
         """
-        display = display_of_kernel()
+        display = get_notebook_display()
         if display is None:
             raise NotImplementedError
         html, running = self.html()
@@ -89,7 +89,7 @@ class JobCard:
         )
         html = f"<div>{name}: {summary}</div>"
         if status.failure is not None:
-            html += f"<pre>{escape(str(error_of(status.failure)))}</pre>"
+            html += f"<pre>{escape(str(to_exception(status.failure)))}</pre>"
             if status.failure.output:
                 html += "<div>Last output of this task:</div>"
                 html += f"<pre>{escape(status.failure.output)}</pre>"

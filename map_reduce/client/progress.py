@@ -52,7 +52,7 @@ class JobProgress(NamedTuple):
         )
 
 
-class TimeSeen:
+class JobTimer:
     """The time from a job's submission to its end, as the client saw it.
 
     Args:

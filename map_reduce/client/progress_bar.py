@@ -12,7 +12,7 @@ BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
 
 
-class Bar:
+class ProgressBar:
     """A progress bar on standard error or below a notebook's cell; elsewhere only on request.
 
     Args:
@@ -22,7 +22,7 @@ class Bar:
     def __init__(self, name: str, shown: bool | None) -> None:
         self._name = name
         out = sys.stderr  # None if it was closed
-        self._display = display_of_kernel()
+        self._display = get_notebook_display()
         by_default = self._display is not None or (out is not None and out.isatty())
         self._shown = out is not None and (by_default if shown is None else shown)
         self._bar: Any = None
@@ -66,7 +66,7 @@ class Bar:
         else:
             self._display({"text/plain": text}, raw=True)
 
-    def __enter__(self) -> Bar:
+    def __enter__(self) -> ProgressBar:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -74,7 +74,7 @@ class Bar:
             self._bar.close()
 
 
-def display_of_kernel() -> Callable[..., Any] | None:
+def get_notebook_display() -> Callable[..., Any] | None:
     """Return IPython's ``display`` if this process is a notebook's kernel, else None."""
     ipython = sys.modules.get("IPython")
     shell = None if ipython is None else ipython.get_ipython()

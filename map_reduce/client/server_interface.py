@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,25 +29,25 @@ if TYPE_CHECKING:
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.jobs import JobInfo
     from map_reduce.client.dashboard import serving
-    from map_reduce.client.dashboard.server import PageServer
+    from map_reduce.client.dashboard.server import DashboardServer
     from map_reduce.client.explain import Explanation
     from map_reduce.client.handle import JobHandle
     from map_reduce.client.history import listing, records, sources
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset
     from map_reduce.job import MapFunction, Options, ReduceFunction
-    from map_reduce.session.cluster import Access
+    from map_reduce.session.cluster import Session
 else:
-    errors = Late("map_reduce.errors")
-    job_api = Late("map_reduce.job")
-    interrupts = Late("map_reduce.client.interrupts")
-    launch = Late("map_reduce.client.launch")
-    task_output = Late("map_reduce.client.task_output")
-    cluster_jobs = Late("map_reduce.client.cluster.jobs")
-    serving = Late("map_reduce.client.dashboard.serving")
-    listing = Late("map_reduce.client.history.listing")
-    records = Late("map_reduce.client.history.records")
-    sources = Late("map_reduce.client.history.sources")
+    errors = LazyModule("map_reduce.errors")
+    job_api = LazyModule("map_reduce.job")
+    interrupts = LazyModule("map_reduce.client.interrupts")
+    launch = LazyModule("map_reduce.client.launch")
+    task_output = LazyModule("map_reduce.client.task_output")
+    cluster_jobs = LazyModule("map_reduce.client.cluster.jobs")
+    serving = LazyModule("map_reduce.client.dashboard.serving")
+    listing = LazyModule("map_reduce.client.history.listing")
+    records = LazyModule("map_reduce.client.history.records")
+    sources = LazyModule("map_reduce.client.history.sources")
 
 DATASET_TTL_S = 86_400.0
 
@@ -98,9 +98,9 @@ class ServerInterface:
         self._last: JobHandle | None = None
         self._access, self.where = open_session(address, certs, slots)
         if self._access.is_embedded:
-            self._access.listen(task_output.LivePrints(prints).show)
+            self._access.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobHandle] = weakref.WeakSet()
-        self._page: PageServer | None = None
+        self._page: DashboardServer | None = None
         self._at_exit = partial(_at_exit, self._access, self._started)
         atexit.register(self._at_exit)
         # Any thread can run the garbage collector, even one of the node's own, so the session is
@@ -233,7 +233,7 @@ class ServerInterface:
             ClusterError: the cluster does not answer.
         """
         access = self._settled()
-        access.patiently(access.members)
+        access.with_retries(access.members)
         job_id = cluster_jobs.find_job(access, job_id)
         return launch.attach_job(access, job_id, show_progress=self._progress, keeper=self)
 
@@ -242,7 +242,7 @@ class ServerInterface:
 
         Jobs whose results were released are missing: see :meth:`history`.
         """
-        return cluster_jobs.jobs_of(self._settled())
+        return cluster_jobs.list_cluster_jobs(self._settled())
 
     def dashboard(self, port: int = 0) -> str:
         """Get a link to a page about the jobs and nodes. This program serves it until it ends.
@@ -258,7 +258,7 @@ class ServerInterface:
         self._access.check_usable()
         with self._lock:
             if self._page is None:
-                self._page = serving.page_of(self._access, self._started, port)
+                self._page = serving.start_dashboard(self._access, self._started, port)
             return self._page.link()
 
     def history(self, count: int = 100) -> list[JobInfo]:
@@ -272,7 +272,7 @@ class ServerInterface:
         Raises:
             ClusterError: no node answers.
         """
-        return listing.past_jobs(sources.ClusterMemory(self._settled()), count)
+        return listing.past_jobs(sources.ClusterHistory(self._settled()), count)
 
     def record(self, job_id: str) -> JobRecord:
         """Get what is remembered about a job, even if its results are gone. ``print`` it.
@@ -285,7 +285,7 @@ class ServerInterface:
             JobLostError: nothing is remembered about it.
             ClusterError: no node answers.
         """
-        return records.record_of(self._settled(), job_id)
+        return records.find_cluster_record(self._settled(), job_id)
 
     def await_results(
         self, job: JobHandle | None = None, timeout_s: float | None = None
@@ -315,7 +315,7 @@ class ServerInterface:
         finally:
             self.close()
 
-    def _settled(self) -> Access:
+    def _settled(self) -> Session:
         """Return the session, once the cluster has executed all its requests."""
         self._access.check_usable()
         self._access.settle()
@@ -327,11 +327,11 @@ class ServerInterface:
         try:
             yield
         except KeyboardInterrupt as interrupt:
-            interrupts.give_up(self._access, interrupt, [], f"interrupted; {undone}")
+            interrupts.handle_interrupt(self._access, interrupt, [], f"interrupted; {undone}")
             raise
 
 
-def _at_exit(access: Access, started: Iterable[JobHandle]) -> None:
+def _at_exit(access: Session, started: Iterable[JobHandle]) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
@@ -343,18 +343,18 @@ def _at_exit(access: Access, started: Iterable[JobHandle]) -> None:
         access.close()
 
 
-def _on_interrupt(access: Access, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
+def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
-    running = [] if access.is_embedded else interrupts.unfinished(started)
-    interrupts.give_up(access, interrupt, running)
+    running = [] if access.is_embedded else interrupts.find_unfinished(started)
+    interrupts.handle_interrupt(access, interrupt, running)
 
 
-def _warn_of_unfinished(access: Access, started: Iterable[JobHandle]) -> None:
+def _warn_of_unfinished(access: Session, started: Iterable[JobHandle]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
     if access.is_embedded and access.is_open and any(job.is_running for job in started):
-        interrupts.tell_of_lost(started)
+        interrupts.warn_of_unfinished(started)
 
 
-def _close_in_a_thread(access: Access, at_exit: Callable[[], None]) -> None:
+def _close_in_a_thread(access: Session, at_exit: Callable[[], None]) -> None:
     atexit.unregister(at_exit)
     threading.Thread(target=access.close, name="map-reduce-close").start()

@@ -33,11 +33,16 @@ import msgspec
 
 from map_reduce._version import PYTHON
 from map_reduce.client.acceptance import await_acceptance
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.line_numbers import needs_numbers
-from map_reduce.client.inputs.splitter import SENT_BYTES_MAX, Cut, Cutter, has_many_splits
+from map_reduce.client.inputs.line_numbers import needs_line_numbers
+from map_reduce.client.inputs.splitter import (
+    SPEC_INLINE_BYTES_MAX,
+    InputSplitter,
+    SplitInput,
+    has_many_splits,
+)
 from map_reduce.counters import PerTask
 from map_reduce.errors import (
     ClusterError,
@@ -56,34 +61,34 @@ from map_reduce.messages import (
     Split,
     SubmitJob,
     TaskRules,
-    block_of,
+    get_split_block,
     names,
 )
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.records.record import Birth
-from map_reduce.ring.placement import CHOICES, Placement
-from map_reduce.session.cluster import Access
+from map_reduce.ring.placement import CHOICES, BlockPlacement
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
-from map_reduce.util.lazy import Late, Log
+from map_reduce.util.lazy import LazyLogger, LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import key_sampling
     from map_reduce.client.inputs.sampling import SampleInput
 else:  # only for jobs that sort
-    key_sampling = Late("map_reduce.client.inputs.key_sampling")
+    key_sampling = LazyModule("map_reduce.client.inputs.key_sampling")
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 NONCE_BYTES = 16
 
 
-BIRTHS_MAX = 5
+SUBMISSIONS_MAX = 5
 """How often a job is submitted, each time with other members of its record."""
 
 
-class Submitted(NamedTuple):
+class SubmittedJob(NamedTuple):
     """A submitted job, and the node that has taken it, if any; that node is asked first."""
 
     job_id: str
@@ -91,12 +96,12 @@ class Submitted(NamedTuple):
 
 
 def submit(
-    access: Access,
+    access: Session,
     job: Job,
     sources: Sequence[AnyInput | SampleInput],
     slots: int,
     loads: Mapping[Member, float] | None = None,
-) -> Submitted:
+) -> SubmittedJob:
     """Submit a job.
 
     Args:
@@ -112,13 +117,13 @@ def submit(
     if any(has_many_splits(source, access.cluster.items_per_chunk) for source in sources):
         access.expect_work()  # workers start while the functions are pickled
     chained = any(isinstance(source, RingInput) for source in sources)
-    submission = access.patiently(lambda: _Submission(access, job, slots, loads or {}, chained))
+    submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}, chained))
     with submission.undone_on_failure():
         functions = submission.ship_functions()
         check = FunctionCheck(access, submission.job_id, functions)
-        numbered = needs_numbers(job, submission.pickled)
+        numbered = needs_line_numbers(job, submission.pickled)
 
-        splitter = Cutter(access, slots, submission.put_input, check.run, numbered=numbered)
+        splitter = InputSplitter(access, slots, submission.put_input, check.run, numbered=numbered)
         sources = [splitter.prepare(source, keep_sample=job.sort) for source in sources]
         split_input = splitter.split(sources)
 
@@ -131,27 +136,29 @@ def submit(
         return submission.submit(functions, split_input, partitions, bounds)
 
 
-def store(
-    access: Access,
+def submit_dataset(
+    access: Session,
     job: Job,
     source: ItemInput | FileInput,
     slots: int,
     loads: Mapping[Member, float] | None = None,
-) -> tuple[Submitted, tuple[Split, ...]]:
+) -> tuple[SubmittedJob, tuple[Split, ...]]:
     """Store an input for other jobs. It is kept as long as the job without input that owns it.
 
     Raises as :func:`submit`.
     """
     access.check_usable()
-    submission = access.patiently(lambda: _Submission(access, job, slots, loads or {}))
+    submission = access.with_retries(lambda: _Submission(access, job, slots, loads or {}))
     with submission.undone_on_failure():
-        splitter = Cutter(access, slots, submission.put_dataset_block, lambda: None)
+        splitter = InputSplitter(access, slots, submission.put_dataset_block, lambda: None)
         submission.dataset_splits = splitter.store(source)
-        submitted = submission.submit(submission.ship_functions(), Cut((), (), 0), partitions=1)
+        submitted = submission.submit(
+            submission.ship_functions(), SplitInput((), (), 0), partitions=1
+        )
         return submitted, submission.dataset_splits
 
 
-def _count_partitions(job: Job, split_input: Cut, slots: int) -> int:
+def _count_partitions(job: Job, split_input: SplitInput, slots: int) -> int:
     splits = len(split_input.splits)
     if isinstance(job.reduce, PerTask) and job.reduce.alone:
         return 1
@@ -171,7 +178,7 @@ class _Submission:
 
     def __init__(
         self,
-        access: Access,
+        access: Session,
         job: Job,
         slots: int,
         loads: Mapping[Member, float],
@@ -189,7 +196,7 @@ class _Submission:
         self._certificate = self._create_certificate(access.last_members or access.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
-        self._placement = Placement(loads, loads)
+        self._placement = BlockPlacement(loads, loads)
         self._has_stored = False
         self._owner: Member | None = None  # the node that has taken the job
         self.dataset_splits: tuple[Split, ...] = ()
@@ -206,7 +213,7 @@ class _Submission:
 
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
         """Return the splits of a sample, small enough for one message: large ones become blocks."""
-        bytes_max = SENT_BYTES_MAX // max(1, len(sample))
+        bytes_max = SPEC_INLINE_BYTES_MAX // max(1, len(sample))
         return tuple(
             split.in_block(self.put_input(split.data))
             if isinstance(split, InlineItems) and len(split.data) > bytes_max
@@ -215,8 +222,8 @@ class _Submission:
         )
 
     def submit(
-        self, functions: Functions, split_input: Cut, partitions: int, bounds: bytes = b""
-    ) -> Submitted:
+        self, functions: Functions, split_input: SplitInput, partitions: int, bounds: bytes = b""
+    ) -> SubmittedJob:
         """Store the specification, and wait until the cluster has accepted the job."""
         splits, readers, input_bytes = split_input
         spec = JobSpec(
@@ -231,10 +238,10 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=_rules(self._job.options),
+            rules=_task_rules(self._job.options),
             bounds=bounds,
         )
-        for retry in range(BIRTHS_MAX):
+        for retry in range(SUBMISSIONS_MAX):
             if retry:
                 spec = self._with_new_id(spec)
             data = msgspec.msgpack.encode(spec)
@@ -248,9 +255,9 @@ class _Submission:
             name = names.specification(self.job_id)
             self._access.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
             if await_acceptance(self._access, self._certificate, self._owner):
-                return Submitted(self.job_id, self._owner)
+                return SubmittedJob(self.job_id, self._owner)
         raise ClusterError(
-            f"the job was submitted {BIRTHS_MAX} times, and each time most of the nodes "
+            f"the job was submitted {SUBMISSIONS_MAX} times, and each time most of the nodes "
             "for its record failed before it began; submit it again when the cluster is stable"
         )
 
@@ -259,7 +266,7 @@ class _Submission:
         old_id = self.job_id
         try:
             self._access.records.forget_replicas()
-            self._certificate = self._access.patiently(
+            self._certificate = self._access.with_retries(
                 lambda: self._create_certificate(self._access.members())
             )
             self.job_id = self._certificate.name
@@ -284,7 +291,7 @@ class _Submission:
         """Return the splits, with the blocks of job ``old_id`` stored again for this job."""
         copies = []
         for split in splits:
-            block = block_of(split)
+            block = get_split_block(split)
             if block is not None and names.job_of(block.name) == old_id:
                 split = msgspec.structs.replace(split, ref=put(self._access.blocks.get(block)))
             copies.append(split)
@@ -328,20 +335,20 @@ class _Submission:
     def _release(self, job_id: str) -> None:
         # Nodes that cannot be reached now delete the data later by themselves.
         with contextlib.suppress(ClusterError):
-            JobSource(self._access, job_id, None).tell(ReleaseJob(job_id))
+            JobPoller(self._access, job_id, None).send(ReleaseJob(job_id))
 
     def ship_functions(self) -> Functions:
         """Return the functions as nodes get them: inline if they are small, else in a block."""
         pickled = self.pickled
         digest = self._certificate.about
-        if len(pickled) <= SENT_BYTES_MAX:
+        if len(pickled) <= SPEC_INLINE_BYTES_MAX:
             return Functions(pickled, None, digest, self._imports)
         self._has_stored = True
         ref = self._access.blocks.put(names.functions(self.job_id), pickled, digest=digest)
         return Functions(b"", ref, digest, self._imports)
 
 
-def _rules(options: Options) -> TaskRules:
+def _task_rules(options: Options) -> TaskRules:
     skip = options.skip
     return TaskRules(
         skips=skip is not None,

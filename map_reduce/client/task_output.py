@@ -20,21 +20,19 @@ from contextlib import nullcontext, suppress
 from itertools import groupby
 from typing import Any, TextIO
 
-from map_reduce.client.progress_bar import display_of_kernel
-from map_reduce.messages import (
-    WrittenLine,
-)
-from map_reduce.util.lazy import Log
+from map_reduce.client.progress_bar import get_notebook_display
+from map_reduce.messages import WrittenLine
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
-EXACT_PLACES_MAX = 1 << 22
+EXACT_LINES_MAX = 1 << 22
 """The limit of compared lines for unlabelled output, and for all tasks together."""
 
 TASKS_MAX = 10_000
 
-PLACES_MAX = 10_000
+COMPARED_LINES_MAX = 10_000
 """Lines of a task that are compared with those of its later attempts."""
 
 _DIGITS = re.compile(r"\d+")
@@ -57,7 +55,7 @@ def write_bytes(stream: TextIO, data: bytes) -> None:
     stream.buffer.flush()
 
 
-class Unrepeated:
+class DuplicateLineFilter:
     """Leaves out lines that another attempt at the same task has already written.
 
     Args:
@@ -66,7 +64,7 @@ class Unrepeated:
 
     def __init__(self, exact: bool = False) -> None:
         self._exact = exact
-        self._positions_max = EXACT_PLACES_MAX if exact else PLACES_MAX
+        self._positions_max = EXACT_LINES_MAX if exact else COMPARED_LINES_MAX
         self._hashes: OrderedDict[tuple[Any, ...], array[int]] = OrderedDict()
         self._positions = 0
 
@@ -84,12 +82,12 @@ class Unrepeated:
         self._positions += line.place + 1 - len(hashes)
         hashes.extend([0] * (line.place - len(hashes)))  # for lines that were cut
         hashes.append(line_hash)
-        while len(self._hashes) > TASKS_MAX or self._positions > EXACT_PLACES_MAX:
+        while len(self._hashes) > TASKS_MAX or self._positions > EXACT_LINES_MAX:
             self._positions -= len(self._hashes.popitem(last=False)[1])
         return True
 
 
-def task_of(line: WrittenLine) -> str:
+def task_label(line: WrittenLine) -> str:
     """Return a label for the task that has written the line."""
     if line.phase in ("load", "cut"):
         return {"load": "import"}.get(line.phase, line.phase)
@@ -98,7 +96,7 @@ def task_of(line: WrittenLine) -> str:
     return f"{phase} {line.task}{part}"
 
 
-class LivePrints:
+class LiveOutput:
     """Shows the lines of an embedded node's tasks.
 
     Args:
@@ -109,8 +107,8 @@ class LivePrints:
     def __init__(self, to: TextIO | None) -> None:
         self._to = to
         self._lock = threading.Lock()
-        self._labelled = Unrepeated()
-        self._unchanged = Unrepeated(exact=True)
+        self._labelled = DuplicateLineFilter()
+        self._unchanged = DuplicateLineFilter(exact=True)
         self._broken: list[TextIO] = []
 
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
@@ -128,7 +126,7 @@ class LivePrints:
 
     def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
         is_terminal = hasattr(stream, "isatty") and stream.isatty()
-        if self._to is None and not is_terminal and display_of_kernel() is None:
+        if self._to is None and not is_terminal and get_notebook_display() is None:
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
             return
@@ -136,5 +134,5 @@ class LivePrints:
         # A progress bar is removed for the output, and redrawn below it.
         bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
         with nullcontext() if bars is None else bars.external_write_mode(file=stream):
-            stream.write("".join(f"[{task_of(line)}] {line.text}\n" for line in new))
+            stream.write("".join(f"[{task_label(line)}] {line.text}\n" for line in new))
             stream.flush()

@@ -41,15 +41,15 @@ from map_reduce.messages import (
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.worker_pool import Workplace, prepare, workplace
-from map_reduce.workers.protocol import Assignment, Made
+from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
+from map_reduce.workers.interface import Assignment, OutputData
 
 IDLE_S = 60.0
 
 HOLD_S = 0.05
 """How long a call without work keeps its slot, so that others go to other workers."""
 
-EngineFuture = Future[tuple[Outcome, Made]]
+EngineFuture = Future[tuple[Outcome, OutputData]]
 
 
 class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
@@ -78,7 +78,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     site: str = ""
 
 
-class EngineWorker(msgspec.Struct, frozen=True, array_like=True):
+class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
     """The versions that an engine's worker runs."""
 
     version: str
@@ -101,7 +101,7 @@ class AttemptHost:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._workers: dict[int, Workplace] = {}
+        self._workers: dict[int, NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}
         self._idle_since_s = 0.0
 
@@ -156,7 +156,7 @@ class AttemptHost:
                 self._end()
 
     @contextmanager
-    def _register(self, hosted: HostedAttempt) -> Iterator[tuple[Workplace, EngineFuture]]:
+    def _register(self, hosted: HostedAttempt) -> Iterator[tuple[NodeWorkers, EngineFuture]]:
         future: EngineFuture = Future()
         with self._changed:
             workers = self._workers_for(hosted.hash_seed)
@@ -168,7 +168,7 @@ class AttemptHost:
                 del self._attempts[future]
                 self._idle_since_s = time.monotonic()
 
-    def _workers_for(self, seed: int) -> Workplace:
+    def _workers_for(self, seed: int) -> NodeWorkers:
         """Call with the lock held."""
         if seed not in self._workers:
             if not self._workers:
@@ -178,8 +178,10 @@ class AttemptHost:
             self._idle_since_s = time.monotonic()
             config = NodeConfig.from_environment()
             cluster = ClusterConfig(hash_seed=seed)
-            starting = prepare(platform.node() or "a worker", cluster, config, alone=True)
-            self._workers[seed] = workplace(starting, config)
+            starting = start_workers_early(
+                platform.node() or "a worker", cluster, config, alone=True
+            )
+            self._workers[seed] = open_pool(starting, config)
         return self._workers[seed]
 
     def _end_when_idle(self) -> None:
@@ -256,8 +258,8 @@ def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return this process's versions, as an EngineWorker."""
-    return msgspec.msgpack.encode(EngineWorker(VERSION, PYTHON)), b""
+    """Return this process's versions, as an WorkerVersions."""
+    return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON)), b""
 
 
 def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
@@ -268,7 +270,7 @@ def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return b"1" if these files are the same here as for the client, else b""."""
-    from map_reduce.server.shared_files import sees  # late: rarely needed
+    from map_reduce.server.shared_files import sees_file  # late: rarely needed
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
-    return b"1" if all(map(sees, stamps)) else b"", b""
+    return b"1" if all(map(sees_file, stamps)) else b"", b""

@@ -15,16 +15,16 @@ from map_reduce.errors import ClusterError, ConfigError
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.worker_pool import Elsewhere, Workplace
-from map_reduce.session.cluster import Access
+from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers
+from map_reduce.session.cluster import Session
 from map_reduce.session.embedded import embed_with
-from map_reduce.util.scratch import Scratch
+from map_reduce.util.scratch import ScratchFolder
 
-GREETED_S_MAX = 120.0
+VERSION_CHECK_S_MAX = 120.0
 """An engine may have to start workers first."""
 
 
-def engine_of(target: Any) -> Engine:
+def resolve_engine(target: Any) -> Engine:
     """Return the engine at an address, or for an object of a cluster's library.
 
     Raises:
@@ -80,24 +80,24 @@ def _opener(kind: str) -> Callable[[str], Engine]:
     raise ConfigError(f"there is no engine {kind!r}; use dask, ray or spark")
 
 
-def open_engine(target: Any) -> tuple[Access, str]:
+def open_engine(target: Any) -> tuple[Session, str]:
     """Start a node in this process whose tasks run on an engine. Also returns a description of the
     engine.
 
     Raises:
-        ConfigError, NoNodeError: see :func:`engine_of`; or the engine's workers run another version
-            of Python or map-reduce.
+        ConfigError, NoNodeError: see :func:`resolve_engine`; or the engine's workers run another
+            version of Python or map-reduce.
     """
-    engine = engine_of(target)
+    engine = resolve_engine(target)
     with ExitStack() as undo:
         undo.callback(engine.close)
         _check_versions(engine)
         cluster, config = ClusterConfig.from_environment(), NodeConfig.from_environment()
-        scratch = Scratch()
+        scratch = ScratchFolder()
         undo.callback(scratch.close)
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         undo.pop_all()  # from now on the pool and its node close them
-    workers = Workplace(scratch, pool, Elsewhere(engine.slots, pool.sees))
+    workers = NodeWorkers(scratch, pool, RemoteWorkers(engine.slots, pool.sees))
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=pool.slots)
     session = embed_with(workers, cluster, config)
@@ -108,12 +108,12 @@ def _check_versions(engine: Engine) -> None:
     """Check that a worker runs the same versions as this process."""
     advice = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
     try:
-        reply = engine.submit([EngineCall(host.greet, b"")])[0].result(GREETED_S_MAX).told
+        reply = engine.submit([EngineCall(host.greet, b"")])[0].result(VERSION_CHECK_S_MAX).told
     except Exception as error:  # engines can raise anything
         raise ClusterError(
             f"the engine's workers do not answer: {type(error).__name__}: {error}; {advice}"
         ) from error
-    worker = msgpack_decoder(host.EngineWorker).decode(reply)
+    worker = msgpack_decoder(host.WorkerVersions).decode(reply)
     if (worker.version, worker.python) != (VERSION, PYTHON):
         raise ConfigError(
             f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
-from map_reduce.engines.search import Search, Sites
+from map_reduce.engines.search import Sites, SiteSearch
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
     BlockItems,
@@ -45,19 +45,19 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.workers.protocol import Assignment, matches
+from map_reduce.workers.interface import Assignment, matches
 
-GATHER_S = 0.003
+BATCH_PAUSE_S = 0.003
 
-GATHER_S_MAX = 0.03
+BATCH_S_MAX = 0.03
 """Attempts are sent to the engine if none has followed for this time, or after the longer one."""
 
 JOIN_WAIT_S = 10.0
-LOOK_S_MAX = 60.0
+CHECK_FILES_S_MAX = 60.0
 _log = logging.getLogger(__name__)
 
 
-class Kept(NamedTuple):
+class KeptBytes(NamedTuple):
     """Bytes that the engine keeps."""
 
     kept: Any
@@ -68,7 +68,7 @@ class Kept(NamedTuple):
         return Slice(self.kept, offset, end)
 
 
-class Lacking(Exception):
+class UploadNeeded(Exception):
     """Raised if shared input must be uploaded to the engine before an attempt can begin."""
 
     def __init__(self, name: str, path: Path) -> None:
@@ -99,7 +99,7 @@ class EnginePool:
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Only the thread uses the rest.
         self._batch: list[Assignment] = []
-        self._kept: dict[str, Kept] = {}
+        self._kept: dict[str, KeptBytes] = {}
         self._awaiting_upload: dict[
             str, list[Assignment]
         ] = {}  # tasks that wait for bytes under way
@@ -107,7 +107,7 @@ class EnginePool:
         self._thread.start()
 
     def submit(self, task: Assignment) -> None:
-        """Queue an attempt; see :class:`map_reduce.workers.protocol.WorkerPool`. Returned records
+        """Queue an attempt; see :class:`map_reduce.workers.interface.WorkerPool`. Returned records
         and printed lines arrive only with its end.
         """
         with self._lock:
@@ -174,7 +174,7 @@ class EnginePool:
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(self._engine.slots, 16))
-            return all(check.result(LOOK_S_MAX).told for check in checks)
+            return all(check.result(CHECK_FILES_S_MAX).told for check in checks)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return False
@@ -183,7 +183,7 @@ class EnginePool:
         since_s = 0.0
         while True:
             try:
-                event = self._events.get(timeout=GATHER_S if self._batch else None)
+                event = self._events.get(timeout=BATCH_PAUSE_S if self._batch else None)
             except Empty:
                 self._send_batch()
                 continue
@@ -195,7 +195,7 @@ class EnginePool:
                 event()
             except Exception:  # noqa: BLE001  the thread must continue
                 _log.exception("an event of an engine could not be processed")
-            if self._batch and time.monotonic() - since_s > GATHER_S_MAX:
+            if self._batch and time.monotonic() - since_s > BATCH_S_MAX:
                 self._send_batch()
 
     def _send_batch(self) -> None:
@@ -208,7 +208,7 @@ class EnginePool:
             try:
                 calls.append(self._build_call(task))
                 tasks.append(task)
-            except Lacking as needed:
+            except UploadNeeded as needed:
                 self._upload(needed, task)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
                 self._failed(task, error)
@@ -277,10 +277,10 @@ class EnginePool:
     def _uploaded_slice(self, name: str, path: Path) -> Slice:
         """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
         if name not in self._kept:
-            raise Lacking(name, path)
+            raise UploadNeeded(name, path)
         return self._kept[name].slice()
 
-    def _upload(self, needed: Lacking, task: Assignment) -> None:
+    def _upload(self, needed: UploadNeeded, task: Assignment) -> None:
         """Upload shared input, and let the task wait until the engine has it."""
         waiting = self._awaiting_upload.setdefault(needed.name, [])
         waiting.append(task)
@@ -300,7 +300,7 @@ class EnginePool:
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
-            self._kept[name] = Kept(future.result().kept, size_bytes)
+            self._kept[name] = KeptBytes(future.result().kept, size_bytes)
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._upload_failed(name, error)
         else:
@@ -322,11 +322,11 @@ class EnginePool:
         outcome, output = hosted.outcome, None
         self._sites.note(hosted.site)
         if call is not None and isinstance(outcome, Failed) and outcome.is_local:
-            self._follow(task, None, Search(self._engine, self._sites, call, hosted).future)
+            self._follow(task, None, SiteSearch(self._engine, self._sites, call, hosted).future)
             return
         if isinstance(outcome, MapOutput):
             name = names.map_output(task.order.attempt)
-            self._kept[name] = Kept(returned.kept, sum(outcome.sizes))
+            self._kept[name] = KeptBytes(returned.kept, sum(outcome.sizes))
             outcome = msgspec.structs.replace(outcome, name=name)
         elif hosted.result is not None:
             output = task.delivery(self._scratch)

@@ -64,7 +64,7 @@ class Sites:
                 return
 
 
-class Search:
+class SiteSearch:
     """Retries a failed attempt on other sites until it succeeds, in a thread of its own.
 
     Attributes:

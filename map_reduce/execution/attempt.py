@@ -24,32 +24,38 @@ from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
-from map_reduce.counters import counting, telling
+from map_reduce.counters import counting, providing_origins
 from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
-from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.batches import Batch, batches_of, origin_of
+from map_reduce.execution.bad_records import BadRecordFilter
+from map_reduce.execution.batches import Batch, read_batches, record_origin
 from map_reduce.execution.doubts import UnconfirmedRecords
-from map_reduce.execution.error_text import memory_advice, on
-from map_reduce.execution.failures import Stopped, classify_own, failed_with, failure_of, let_go
+from map_reduce.execution.error_text import format_attempt, memory_advice
+from map_reduce.execution.failures import (
+    UserCodeFailure,
+    classify_library_error,
+    release_frames,
+    to_failed_outcome,
+    to_failure,
+)
 from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.key_origins import origins
-from map_reduce.execution.lifecycle import prepare
+from map_reduce.execution.key_origins import describe_key_origins
+from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output import MapOutputWriter
 from map_reduce.execution.map.sort_sample import sample_bounds
-from map_reduce.execution.map.task import MappedSplit, MapTask
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.output import writer_for
-from map_reduce.execution.reduce.reducer import ReduceTask
-from map_reduce.execution.shuffle.key_errors import KeyFault, fault_of
-from map_reduce.execution.shuffle.memory import Gauge, MemoryGauge, bound_of
-from map_reduce.execution.shuffle.ranges import RangePartitioner, Unsortable
-from map_reduce.execution.shuffle.runs import Runs, decoded_whole
-from map_reduce.execution.shuffle.sources import Sources, UselessSources, source_names
+from map_reduce.execution.map.task import MappedSplit, MapPhase
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.reduce.output import create_result_writer
+from map_reduce.execution.reduce.reducer import ReducePhase
+from map_reduce.execution.shuffle.key_errors import KeyMethodFailure, to_key_failure
+from map_reduce.execution.shuffle.memory import MemoryGauge, SpillGauge, spill_threshold
+from map_reduce.execution.shuffle.ranges import RangePartitioner, UnsortableKeys
+from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
+from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources, source_names
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.execution.work_stealing import Extent
+from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.splits import size_bytes_of
+from map_reduce.messages.splits import get_split_bytes
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import (
     Checked,
@@ -67,7 +73,7 @@ from map_reduce.messages.work import (
     WholeWork,
     Work,
 )
-from map_reduce.util.record_clock import pausing
+from map_reduce.util.record_clock import using_clock_pause
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -78,10 +84,10 @@ def run_attempt(
     order: StartAttempt,
     local: LocalInput,
     output: Path,
-    tracker: Tracker,
+    tracker: ProgressTracker,
     functions: LoadedFunctions,
     node: str,
-    gauge: Gauge | None = None,
+    gauge: SpillGauge | None = None,
     small: bytearray | None = None,
 ) -> tuple[Outcome, Path | None]:
     """Carry out an order.
@@ -102,52 +108,54 @@ def run_attempt(
         large results, is empty: the node adds it. After a failure there is no file.
     """
     attempt = order.attempt
-    tracker.extent = extent_of(order.work)
+    tracker.window = create_window(order.work)
     advice = memory_advice(order.memory_mb_max)
     try:
         with (
             _rare_garbage_collection(),
             counting() as counters,
-            telling(lambda: tracker.origin()),
-            pausing(tracker.extent.paused),
+            providing_origins(lambda: tracker.origin()),
+            using_clock_pause(tracker.window.paused),
         ):
-            prepare(functions, output.parent)
-            gauge = gauge or MemoryGauge(bound_of(order.memory_mb_max, slots=1))
+            prepare_functions(functions, output.parent)
+            gauge = gauge or MemoryGauge(spill_threshold(order.memory_mb_max, slots=1))
             return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()
-    except Stopped as failure:
+    except UserCodeFailure as failure:
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
-            let_go(failure)
+            release_frames(failure)
         failed = failure.failed(attempt, node, advice if is_out_of_memory else "")
     except UnconfirmedRecords as doubts:
-        failed = doubts.failed(attempt, node, tracker.extent.rest)
-    except UselessSources as unusable:
+        failed = doubts.failed(attempt, node, tracker.window.rest)
+    except UnusableSources as unusable:
         assert isinstance(order.work, ReduceWork)
         sources = order.work.sources
         lost = tuple(sources[number] for number in unusable.numbers)
-        failed = Failed(failure_of(unusable.error, attempt, node), retry=True, lost_sources=lost)
+        failed = Failed(to_failure(unusable.error, attempt, node), retry=True, lost_sources=lost)
     except MapReduceError as error:
-        failed = failed_with(error, attempt, node)
+        failed = to_failed_outcome(error, attempt, node)
     except MemoryError as error:
-        let_go(error)
+        release_frames(error)
         kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
         headline = "MemoryError: the task's data does not fit in memory"
-        failed = Stopped(kind, "", headline, error).failed(attempt, node, advice)
+        failed = UserCodeFailure(kind, "", headline, error).failed(attempt, node, advice)
     except OSError as error:
-        text = f"cannot read or write a file of the task: {error}\n  {on(node, attempt)}"
+        text = (
+            f"cannot read or write a file of the task: {error}\n  {format_attempt(node, attempt)}"
+        )
         failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
     output.unlink(missing_ok=True)
     return failed, None
 
 
-def extent_of(work: Work) -> Extent:
+def create_window(work: Work) -> RecordWindow:
     """Return the window of the records that an attempt maps."""
     if isinstance(work, MapWork):
-        size_bytes = size_bytes_of(work.split)
-        return Extent(work.first, work.last, work.patience_s, size_bytes)
+        size_bytes = get_split_bytes(work.split)
+        return RecordWindow(work.first, work.last, work.patience_s, size_bytes)
     if isinstance(work, WholeWork):
-        return Extent(patience_s=work.patience_s, size_bytes=size_bytes_of(work.split))
-    return Extent()
+        return RecordWindow(patience_s=work.patience_s, size_bytes=get_split_bytes(work.split))
+    return RecordWindow()
 
 
 class _Attempt:
@@ -158,10 +166,10 @@ class _Attempt:
         order: StartAttempt,
         local: LocalInput,
         output: Path,
-        tracker: Tracker,
+        tracker: ProgressTracker,
         functions: LoadedFunctions,
         counters: dict[str, int],
-        gauge: Gauge,
+        gauge: SpillGauge,
         small: bytearray | None,
     ) -> None:
         self._buffer = small
@@ -169,7 +177,7 @@ class _Attempt:
         self._gauge = gauge
         self._skipping = order.skipping
         self._traces_records = order.careful
-        self._guard: Guard | None = None
+        self._bad_records: BadRecordFilter | None = None
         self._work = order.work
         self._local = local
         self._output = output
@@ -181,10 +189,12 @@ class _Attempt:
     def run(self) -> tuple[Outcome, Path | None]:
         try:
             return self._run_with_skipping()
-        except (Unsortable, KeyFault) as failure:
-            origins_text = origins(self._work, self._local, self._functions, failure.keys)
+        except (UnsortableKeys, KeyMethodFailure) as failure:
+            origins_text = describe_key_origins(
+                self._work, self._local, self._functions, failure.keys
+            )
             raise (
-                failure.told_from(origins_text) if origins_text else failure
+                failure.with_origins(origins_text) if origins_text else failure
             ) from failure.__cause__
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
@@ -196,29 +206,31 @@ class _Attempt:
         if not self._traces_records:
             try:
                 return self._run()
-            except Stopped as failure:
-                affects_whole_job = failure.is_about_the_job and not isinstance(failure, Unsortable)
+            except UserCodeFailure as failure:
+                affects_whole_job = failure.affects_whole_job and not isinstance(
+                    failure, UnsortableKeys
+                )
                 if failure.is_out_of_memory or affects_whole_job:
                     raise
                 # If two keys have no order, one may be from a bad record.
                 pickling = failure.unpicklable
             except InputError as error:
-                if classify_own(error) is Fault.NODE:
+                if classify_library_error(error) is Fault.NODE:
                     raise  # otherwise everything readable is mapped
         try:
-            return self._run_filtered(Guard(skipping, self._counters, pickling=pickling))
-        except Stopped as failure:
-            if pickling or not failure.unpicklable or failure.is_about_the_job:
+            return self._run_filtered(BadRecordFilter(skipping, self._counters, pickling=pickling))
+        except UserCodeFailure as failure:
+            if pickling or not failure.unpicklable or failure.affects_whole_job:
                 raise
-        return self._run_filtered(Guard(skipping, self._counters, pickling=True))
+        return self._run_filtered(BadRecordFilter(skipping, self._counters, pickling=True))
 
-    def _run_filtered(self, guard: Guard) -> tuple[Outcome, Path | None]:
+    def _run_filtered(self, bad_records: BadRecordFilter) -> tuple[Outcome, Path | None]:
         """Start over, and leave out what cannot be processed."""
         self._restart()
         self._output.unlink(missing_ok=True)  # from the failed run
-        self._guard = guard
+        self._bad_records = bad_records
         output = self._run()
-        guard.doubts.check()
+        bad_records.doubts.check()
         return output
 
     def _run(self) -> tuple[Outcome, Path | None]:
@@ -226,7 +238,7 @@ class _Attempt:
             return self._run_work()
         except Exception as error:
             kind = ReduceError if isinstance(self._work, ReduceWork) else MapError
-            fault = fault_of(error, kind)
+            fault = to_key_failure(error, kind)
             if fault is None:
                 raise
             raise fault from error
@@ -241,7 +253,7 @@ class _Attempt:
             return self._map_and_reduce(work)
         if isinstance(work, SampleWork):
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)
-            inputs = [*map(batches_of, work.splits, paths)]
+            inputs = [*map(read_batches, work.splits, paths)]
             return sample_bounds(
                 inputs, self._functions, work.ranges, self._begin_sampled_record
             ), None
@@ -252,7 +264,7 @@ class _Attempt:
         """Note that a record of the sample is being mapped."""
         assert isinstance(self._work, SampleWork)
         split = self._work.splits[number]
-        self._tracker.origin = lambda: origin_of(split, batch, index)
+        self._tracker.origin = lambda: record_origin(split, batch, index)
 
     def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
         ranges = RangePartitioner.loaded(work.bounds) if self._functions.sorts else None
@@ -274,30 +286,30 @@ class _Attempt:
             path = output.finish()
         spilled = spiller.runs.bytes
         counts = self._counts(mapped.records, mapped.bytes_in, spiller.values, sum(sizes), spilled)
-        rest = self._tracker.extent.rest
+        rest = self._tracker.window.rest
         return MapOutput("", tuple(sizes), counts, self._tally(), rest), path
 
     @contextmanager
     def _spiller(
         self, partitions: int, ranges: RangePartitioner | None = None
     ) -> Iterator[Spiller]:
-        with closing(Runs(self._output.with_name("mapped"), partitions)) as runs:
+        with closing(RunFile(self._output.with_name("mapped"), partitions)) as runs:
             yield Spiller(self._gauge, runs, ranges)
 
     def _map_split(self, work: MapWork | WholeWork, spiller: Spiller) -> MappedSplit:
         functions, tracker, block = self._functions, self._tracker, self._local.split
-        task = MapTask(work, block, functions, tracker, spiller, self._note, self._guard)
+        task = MapPhase(work, block, functions, tracker, spiller, self._note, self._bad_records)
         return task.run(on_restart=self._restart)
 
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""
         self._counters.clear()
-        self._tracker.begins_anew()
+        self._tracker.on_restart()
 
     def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:
         partitions = range(work.first_partition, work.last_partition)
         names = source_names(work)
-        sources = Sources(self._local.sources, names, partitions)
+        sources = ShuffleReader(self._local.sources, names, partitions)
         with self._reduce_task() as task:
             self._tracker.partitions_left = sources.filled
             for partition in partitions:
@@ -309,7 +321,7 @@ class _Attempt:
         with self._spiller(work.partitions) as spiller:
             mapped = self._map_split(work, spiller)
             segments = mapped.segments
-            if self._tracker.extent.rest is not None:  # other attempts have some of the same keys
+            if self._tracker.window.rest is not None:  # other attempts have some of the same keys
                 return self._write_map_output(mapped, spiller, work.partitions)
             if not spiller.runs.runs:  # there are few: make all of them, and then their copies
                 spiller.runs.partitions = 1
@@ -317,21 +329,23 @@ class _Attempt:
                 segments = ((0, data) for data in in_memory)
             with self._reduce_task() as task:
                 for _, partition_segments in groupby(segments, itemgetter(0)):
-                    task.add(decoded_whole(data) for _, data in partition_segments)
+                    task.add(decode_own_segment(data) for _, data in partition_segments)
                 spilled = spiller.runs.bytes
                 return self._finish_reduce(task, mapped.records, mapped.bytes_in, spilled)
 
     @contextmanager
-    def _reduce_task(self) -> Iterator[ReduceTask]:
-        writer = writer_for(self._functions.reduce, self._output, digests=self._local.digests)
+    def _reduce_task(self) -> Iterator[ReducePhase]:
+        writer = create_result_writer(
+            self._functions.reduce, self._output, digests=self._local.digests
+        )
         with closing(writer) as results:
             functions, tracker, folder = self._functions, self._tracker, self._output.parent
-            yield ReduceTask(
-                functions, tracker, results, self._gauge, folder, self._note, self._guard
+            yield ReducePhase(
+                functions, tracker, results, self._gauge, folder, self._note, self._bad_records
             )
 
     def _finish_reduce(
-        self, task: ReduceTask, records_in: int, bytes_in: int, spilled_bytes: int
+        self, task: ReducePhase, records_in: int, bytes_in: int, spilled_bytes: int
     ) -> tuple[ReduceOutput, Path | None]:
         task.end()
         part = task.results.finish()
@@ -342,7 +356,7 @@ class _Attempt:
 
     def _tally(self) -> Tally:
         counters = tuple(sorted(self._counters.items()))
-        return Tally(counters) if self._guard is None else self._guard.tally(counters)
+        return Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
 
     def _counts(
         self, records_in: int, bytes_in: int, records_out: int, bytes_out: int, spilled_bytes: int

@@ -17,15 +17,15 @@ If a combiner raises for some values, nothing is left out: reduce gets the value
 from __future__ import annotations
 
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError
-from map_reduce.execution.doubts import Doubts
-from map_reduce.execution.failures import Stopped, classify_own
+from map_reduce.execution.doubts import DoubtfulRecords
+from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, BadRecord, Skipping, Suspect, Tally
 
-NAMED_MAX = 5
+LISTED_RECORDS_MAX = 5
 
 
-class Guard:
+class BadRecordFilter:
     """Decides and notes what one attempt leaves out.
 
     Args:
@@ -36,7 +36,7 @@ class Guard:
 
     def __init__(self, skipping: Skipping, counters: dict[str, int], *, pickling: bool) -> None:
         self.pickling = pickling
-        self.doubts = Doubts(skipping)
+        self.doubts = DoubtfulRecords(skipping)
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._counters = counters
@@ -47,7 +47,7 @@ class Guard:
         """What earlier attempts have shown about this record or key."""
         return self._known.get((phase, position))
 
-    def leave_out(self, phase: str, bad: BadRecord) -> None:
+    def skip(self, phase: str, bad: BadRecord) -> None:
         """Note that a record ("map") or key ("reduce") is not in the result.
 
         Raises:
@@ -59,33 +59,33 @@ class Guard:
         if 0 <= self._skips_left < sum(self._skipped.values()):
             listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
-                for bad in self._reported[:NAMED_MAX]
+                for bad in self._reported[:LISTED_RECORDS_MAX]
             )
-            raise Stopped(
+            raise UserCodeFailure(
                 BadRecordsError,
                 "",
                 "too many records and keys failed: there are more than on_bad_record allows. "
                 f"Those of this task:{listing}",
             )
 
-    def failed(self, phase: str, record: int | str, failure: Stopped) -> None:
+    def failed(self, phase: str, record: int | str, failure: UserCodeFailure) -> None:
         """Leave out a record or key that has failed, or raise the error if that would not help."""
-        if failure.is_out_of_memory or failure.is_about_the_job:
+        if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if self.doubts.is_bad((phase, record), failure.fault, failure):
-            self.leave_out(phase, failure.bad_record())
+            self.skip(phase, failure.bad_record())
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
         """Whether a file that cannot be read here counts as a bad record."""
         is_stale = isinstance(error, InputChangedError)  # perhaps only this node's copy
-        fault = Fault.RESOURCE if is_stale else classify_own(error)
+        fault = Fault.RESOURCE if is_stale else classify_library_error(error)
         return self.doubts.is_bad(("file", path), fault, error)
 
     def counts(self) -> dict[str, int]:
-        """A copy of the counters, for :meth:`uncount`."""
+        """A copy of the counters, for :meth:`restore_counters`."""
         return dict(self._counters)
 
-    def uncount(self, before: dict[str, int]) -> None:
+    def restore_counters(self, before: dict[str, int]) -> None:
         """Restore the counters to an earlier copy."""
         self._counters.clear()
         self._counters.update(before)

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
-from map_reduce.execution.error_text import shown
+from map_reduce.execution.error_text import format_value
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.splits import (
     BlockItems,
@@ -26,9 +26,9 @@ from map_reduce.messages.splits import (
 )
 from map_reduce.readers import split_reader
 from map_reduce.readers.frames import RowsWithBadRecords
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Lines, PieceAt
-from map_reduce.readers.split_reader import files_of, lines_before, texts_of
+from map_reduce.readers.split_reader import files_in_split, lines_before, read_texts
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 
 
@@ -53,22 +53,22 @@ class Batch(NamedTuple):
     """What the numbers in a file count; "" if the record is the whole file."""
 
 
-class Unread(NamedTuple):
+class UnreadableInput(NamedTuple):
     """Replaces a file that cannot be read, or the rest of it."""
 
     reason: str
 
 
-IsBad = Callable[[str, InputError], bool]
+BadFileTest = Callable[[str, InputError], bool]
 """Whether a file that cannot be read counts as a bad record. Can raise the error instead."""
 
 
-def batches_of(
+def read_batches(
     split: Split,
     block: Path | None,
     *,
     keep_bad: bool = False,
-    is_bad: IsBad = lambda path, error: True,
+    is_bad: BadFileTest = lambda path, error: True,
 ) -> Iterator[Batch]:
     """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
 
@@ -80,7 +80,7 @@ def batches_of(
             names; each message names the file.
     """
     if isinstance(split, FileTexts):
-        return _read_files(files_of(split), 0, keep_bad, is_bad)
+        return _read_files(files_in_split(split), 0, keep_bad, is_bad)
     if isinstance(split, FileText):
         return _read_files((split,), split.first_line, keep_bad, is_bad)
     if isinstance(split, BlockText):
@@ -95,7 +95,7 @@ def batches_of(
     return _read_items(split, data, keep_bad)
 
 
-class Lump(NamedTuple):
+class TextChunk(NamedTuple):
     """Some complete lines of plain text, as they are in a file."""
 
     data: bytes
@@ -109,7 +109,7 @@ class Lump(NamedTuple):
     lines: int
 
 
-def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
+def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | None]:
     """Yield the text of :func:`read_batches` without dividing it into lines.
 
     None means that the rest is not plain text. Raises as that function does, except for bytes
@@ -124,8 +124,8 @@ def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
         yield None
         return
     bytes_before = 0
-    for part in files_of(split):
-        for text in texts_of(part):
+    for part in files_in_split(split):
+        for text in read_texts(part):
             place = _describe_line_base(part, text.path)
             yield from _chunk_text(text.lines(), text.pieces, place, text.first_line, bytes_before)
         bytes_before += part.end - part.start
@@ -133,17 +133,17 @@ def lumps_of(split: Split, block: Path | None) -> Iterator[Lump | None]:
 
 def _chunk_text(
     lines: Lines, pieces: Iterable[PieceAt], place: str, number: int, bytes_before: int
-) -> Iterator[Lump | None]:
+) -> Iterator[TextChunk | None]:
     if not lines.is_plain or lines.format.rows.kind:
         yield None
         return
     for data, bytes_in in lines.whole(pieces):
         count = count_line_ends(data, 0, len(data)) + (not data.endswith(b"\n"))
-        yield Lump(data, bytes_before + bytes_in, place, number, count)
+        yield TextChunk(data, bytes_before + bytes_in, place, number, count)
         number += count
 
 
-def key_of(split: Split, batch: Batch, index: int) -> Any:
+def record_key(split: Split, batch: Batch, index: int) -> Any:
     """The key of record number ``index`` of a batch of the split.
 
     If map does not use it, it may not have got this one (:func:`lines_before`).
@@ -152,23 +152,25 @@ def key_of(split: Split, batch: Batch, index: int) -> Any:
     return key if before is None else key + before
 
 
-def name_of(split: Split, batch: Batch, index: int, *, at_once: bool = False) -> str:
+def describe_record(
+    split: Split, batch: Batch, index: int, *, without_reading: bool = False
+) -> str:
     """Describe record number ``index`` of a batch, as in "line 17 of a.txt".
 
     Args:
-        at_once: do not read the file to find the true line number.
+        without_reading: do not read the file to find the true line number.
     """
     key, path = batch.keys[index], batch.path
     if path:
         if not batch.unit:
             return path
-        if type(batch.values) is list and type(batch.values[index]) is Unread:
+        if type(batch.values) is list and type(batch.values[index]) is UnreadableInput:
             return f"{path}, from {batch.unit} {key} on" if key else path
-        if at_once or is_numbered(split) or lines_before(split) is None:
+        if without_reading or is_numbered(split) or lines_before(split) is None:
             return f"{batch.unit} {key} of {_describe_line_base(split, path)}"
-        return f"{batch.unit} {key_of(split, batch, index)} of {path}"
+        return f"{batch.unit} {record_key(split, batch, index)} of {path}"
     keyed = isinstance(split, PartItems) or getattr(split, "keyed", False)
-    return f"key {shown(key)}" if keyed else f"item {key}"
+    return f"key {format_value(key)}" if keyed else f"item {key}"
 
 
 def is_numbered(split: Split) -> bool:
@@ -183,12 +185,12 @@ def _describe_line_base(split: Split, path: str) -> str:
     return path
 
 
-def origin_of(split: Split, batch: Batch, index: int) -> Origin:
+def record_origin(split: Split, batch: Batch, index: int) -> Origin:
     """The origin of record number ``index`` of a batch of the split."""
     if batch.number is not None:
         return Origin(batch.path, batch.number)
     if batch.path:
-        return Origin(batch.path, key_of(split, batch, index))
+        return Origin(batch.path, record_key(split, batch, index))
     if isinstance(split, InlineItems | BlockItems):
         first = split.first_index if split.keyed else 0
         return Origin("", first + batch.positions[index])
@@ -270,7 +272,7 @@ def _read_records(
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield batches of records, each with their numbers and the bytes read so far."""
     if compiled is None or not lines.is_plain or lines.format.rows.kind:
-        yield from kind_of(lines.format).read(lines, pieces, number)
+        yield from get_record_kind(lines.format).read(lines, pieces, number)
         return
     for data, bytes_in in lines.whole(pieces):
         records: Sequence[Any]
@@ -278,18 +280,18 @@ def _read_records(
             records = lines.decoded(data)
         else:
             records = on_demand
-            lines.pass_over(data)
+            lines.skip_bytes(data)
         yield range(number, number + len(records)), records, bytes_in
         number += len(records)
 
 
 def _read_files(
-    splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: IsBad
+    splits: Iterable[FileText], position: int, keep_bad: bool, is_bad: BadFileTest
 ) -> Iterator[Batch]:
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
     for split in splits:
-        texts = texts_of(split)
+        texts = read_texts(split)
         path, next_line, has_started = split.path, split.first_line, False
         while True:
             try:
@@ -314,8 +316,10 @@ def _read_files(
                     break  # it is in an earlier part, which reports it
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
                 read = bytes_before + split.end - split.start
-                unit = kind_of(split.format).unit or "line"
-                yield Batch(positions, numbers, [Unread(str(error))], read, path, unit=unit)
+                unit = get_record_kind(split.format).unit or "line"
+                yield Batch(
+                    positions, numbers, [UnreadableInput(str(error))], read, path, unit=unit
+                )
                 position += 1
                 if path == split.path:
                     break
@@ -332,7 +336,7 @@ def _new_batch(
     path: str,
     format: TextFormat,
 ) -> Batch:
-    unit = kind_of(format).unit
+    unit = get_record_kind(format).unit
     if unit:
         return Batch(positions, numbers, records, bytes_in, path, unit=unit)
     return Batch(positions, [path], records, bytes_in, path, 0, unit)
@@ -362,4 +366,6 @@ def _report_unread_files(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
     for number, file in enumerate(split.files):
         if not keep_bad:
             raise InputUnreadableError(file.error)
-        yield Batch(range(number, number + 1), range(1), [Unread(file.error)], 0, file.path)
+        yield Batch(
+            range(number, number + 1), range(1), [UnreadableInput(file.error)], 0, file.path
+        )

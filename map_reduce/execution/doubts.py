@@ -9,7 +9,7 @@ identifiers. The master decides which of them later attempts can leave out
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.failures import Stopped, failure_of
+from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest
@@ -25,7 +25,7 @@ class UnconfirmedRecords(Exception):
     """
 
     def __init__(
-        self, first: Stopped | MapReduceError, doubtful: tuple[int, ...], is_local: bool
+        self, first: UserCodeFailure | MapReduceError, doubtful: tuple[int, ...], is_local: bool
     ) -> None:
         super().__init__(first, doubtful, is_local)
         self.first = first
@@ -34,25 +34,25 @@ class UnconfirmedRecords(Exception):
 
     def failed(self, attempt: AttemptId, node: str, rest: Rest | None) -> Failed:
         """The attempt's outcome. ``rest``: the records that it has given back."""
-        if isinstance(self.first, Stopped):
+        if isinstance(self.first, UserCodeFailure):
             failure = self.first.failure(attempt, node)
         else:
-            failure = failure_of(self.first, attempt, node)
+            failure = to_failure(self.first, attempt, node)
         return Failed(failure, True, is_local=self.is_local, doubtful=self.doubtful, rest=rest)
 
 
-class Doubts:
+class DoubtfulRecords:
     """The doubtful records of one attempt."""
 
     def __init__(self, skipping: Skipping) -> None:
         self._confirmed = frozenset(skipping.confirmed)
         self._has_other_nodes = skipping.has_other_nodes
         self._doubtful: dict[int, None] = {}
-        self._first: Stopped | MapReduceError | None = None
+        self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
 
     def is_bad(
-        self, record: tuple[str, int | str], fault: Fault, error: Stopped | MapReduceError
+        self, record: tuple[str, int | str], fault: Fault, error: UserCodeFailure | MapReduceError
     ) -> bool:
         """Whether a record that has failed counts as bad. If not, :meth:`check` will raise.
 

@@ -86,11 +86,11 @@ def memory_advice(memory_mb_max: int) -> str:
     return "use a machine with more memory, or give its node fewer slots (MR_SLOTS)"
 
 
-def on(node: str, attempt: AttemptId) -> str:
+def format_attempt(node: str, attempt: AttemptId) -> str:
     return f"on node {node}, {attempt}"
 
 
-def said(error: BaseException | None) -> str:
+def format_error(error: BaseException | None) -> str:
     """``ValueError: its text``, as at the end of a traceback, even if its ``__str__`` fails."""
     kind = type(error)
     name = kind.__qualname__
@@ -106,17 +106,17 @@ def said(error: BaseException | None) -> str:
     return shortened(f"{name}: {text}" if text else name, _MESSAGE_CHARACTERS_MAX)
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """The shortened repr of a record, key or value, even if its ``__repr__`` fails."""
     return errors.shown(value, RECORD_CHARACTERS_MAX)
 
 
-def sendable(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """Remove secrets, and replace lone surrogates, which occur in names that are not UTF-8."""
     return redact(text).encode("utf-8", "backslashreplace").decode()
 
 
-def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
+def user_frames(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
     """The frames that are not this library's, outermost first, each with its line."""
     cloudpickle = getattr(sys.modules.get("cloudpickle.cloudpickle"), "__file__", "")
     return [
@@ -129,7 +129,7 @@ def frames_of(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
 
 def format_frames(traceback: TracebackType | None) -> Iterator[str]:
     """Yield the lines of a traceback of user code. Of a long one, the middle is left out."""
-    frames = frames_of(traceback)
+    frames = user_frames(traceback)
     for index, (frame, line) in enumerate(frames):
         if FRAMES_MAX // 2 <= index < len(frames) - FRAMES_MAX // 2:
             if index == FRAMES_MAX // 2:
@@ -154,7 +154,7 @@ def format_group_members(error: BaseException) -> Iterator[str]:
     if isinstance(parts, tuple):
         for part in parts[:_GROUP_MEMBERS_MAX]:
             if isinstance(part, BaseException):
-                yield f"  one of them is {said(part)}"
+                yield f"  one of them is {format_error(part)}"
 
 
 def format_causes(error: BaseException) -> Iterator[str]:
@@ -165,5 +165,5 @@ def format_causes(error: BaseException) -> Iterator[str]:
         if cause is None or id(cause) in seen:
             return
         seen.add(id(cause))
-        yield f"  {'caused by' if error.__cause__ else 'while handling'} {said(cause)}"
+        yield f"  {'caused by' if error.__cause__ else 'while handling'} {format_error(cause)}"
         error = cause

@@ -33,33 +33,33 @@ from map_reduce.errors import (
 from map_reduce.execution.error_text import (
     call_hint,
     exception_chain,
+    format_attempt,
     format_causes,
+    format_error,
     format_frames,
     format_group_members,
-    on,
-    said,
-    sendable,
+    sanitize_text,
 )
-from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickled_call
+from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
 from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
-from map_reduce.pickling import HERE
-from map_reduce.util.lazy import Late
+from map_reduce.pickling import PROCESS
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.pickling import exceptions
 else:
-    exceptions = Late("map_reduce.pickling.exceptions")
+    exceptions = LazyModule("map_reduce.pickling.exceptions")
 
 WHERE_CHARACTERS_MAX = 300
 ERROR_CHARACTERS_MAX = 500
-CERTAIN = (NameError, SyntaxError, CounterError)
+DETERMINISTIC_ERRORS = (NameError, SyntaxError, CounterError)
 
 
-class Spot(NamedTuple):
+class RecordLocation(NamedTuple):
     """Identifies a record or key, so that another attempt finds it again (``messages.Suspect``).
 
     Attributes:
@@ -73,7 +73,7 @@ class Spot(NamedTuple):
     call: tuple[Any, Any] | None = None
 
 
-class Stopped(Exception):
+class UserCodeFailure(Exception):
     """The attempt ends because of user code or its results.
 
     Args:
@@ -81,7 +81,7 @@ class Stopped(Exception):
         where: "in map, at line 17 of /data/a.txt: 'a,b,c…'", or "".
         headline: what happened; by default the text of ``original``.
         original: the exception that user code raised, if any.
-        spot: the record or key at fault, if there is one.
+        location: the record or key at fault, if there is one.
         unpicklable: whether a result of user code does not pickle.
     """
 
@@ -92,7 +92,7 @@ class Stopped(Exception):
         headline: str = "",
         original: BaseException | None = None,
         *,
-        spot: Spot | None = None,
+        location: RecordLocation | None = None,
         unpicklable: bool = False,
     ) -> None:
         super().__init__(kind, where, headline, original)
@@ -100,7 +100,7 @@ class Stopped(Exception):
         self.where = where
         self.headline = headline
         self.original = original
-        self.spot = spot
+        self.location = location
         self.unpicklable = unpicklable
 
     @property
@@ -121,32 +121,38 @@ class Stopped(Exception):
         programs.
         """
         error = self.original
-        return bool(self.headline) or not isinstance(error, Exception) or isinstance(error, CERTAIN)
+        return (
+            bool(self.headline)
+            or not isinstance(error, Exception)
+            or isinstance(error, DETERMINISTIC_ERRORS)
+        )
 
     @property
-    def is_about_the_job(self) -> bool:
+    def affects_whole_job(self) -> bool:
         """Whether leaving out a record or key would not help."""
         if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
             return True
         if isinstance(self.original, FunctionError):  # it used a value that could not be sent
             return True
-        return self.spot is None and not self.unpicklable and self.kind is not CombineError
+        return self.location is None and not self.unpicklable and self.kind is not CombineError
 
     def bad_record(self) -> BadRecord:
         """Describe the record that is left out."""
-        spot = self.spot or Spot("", -1, self.where, "")
-        error = shortened(self.headline or said(self.original), ERROR_CHARACTERS_MAX)
-        where = shortened(spot.where, WHERE_CHARACTERS_MAX)
-        call = pickled_call(spot.phase, spot.call, SKIPPED_CALL_BYTES_MAX)
-        return BadRecord(sendable(where), sendable(spot.record), sendable(error), call)
+        location = self.location or RecordLocation("", -1, self.where, "")
+        error = shortened(self.headline or format_error(self.original), ERROR_CHARACTERS_MAX)
+        where = shortened(location.where, WHERE_CHARACTERS_MAX)
+        call = pickle_call(location.phase, location.call, SKIPPED_CALL_BYTES_MAX)
+        return BadRecord(
+            sanitize_text(where), sanitize_text(location.record), sanitize_text(error), call
+        )
 
     def failed(self, attempt: AttemptId, node: str, advice: str = "") -> Failed:
         """Return the outcome of the attempt, which says whether and where to try again."""
         suspect, fault = None, self.fault
-        if self.spot is not None:
+        if self.location is not None:
             cause = "" if fault.is_temporary else type(self.original).__qualname__
-            position = -1 if fault is Fault.NODE else self.spot.position
-            suspect = Suspect(self.spot.phase, position, self.bad_record(), cause)
+            position = -1 if fault is Fault.NODE else self.location.position
+            suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
         retry = fault is not Fault.RECORD or not self.is_certain
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
@@ -154,11 +160,11 @@ class Stopped(Exception):
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
         """Return the failure as data, with everything that users need."""
         error = self.original
-        lines = [self.headline or said(error)]
+        lines = [self.headline or format_error(error)]
         if self.where:
             lines.append(f"  {self.where}")
-        lines.append(f"  {on(node, attempt)}")
-        lines += [f"  {text}" for text in (advice, HERE.explain(error)) if text]
+        lines.append(f"  {format_attempt(node, attempt)}")
+        lines += [f"  {text}" for text in (advice, PROCESS.explain(error)) if text]
         if error is not None:
             lines += call_hint(self.kind, error)
             lines += format_frames(error.__traceback__)
@@ -166,14 +172,16 @@ class Stopped(Exception):
             lines += format_causes(error)
         pickled_error = b"" if error is None else _pickle_error(error)
         call = b""
-        if self.spot is not None:
-            call = pickled_call(self.spot.phase, self.spot.call, CALL_BYTES_MAX)
-        return Failure(self.kind.__name__, sendable("\n".join(lines)), pickled_error, call=call)
+        if self.location is not None:
+            call = pickle_call(self.location.phase, self.location.call, CALL_BYTES_MAX)
+        return Failure(
+            self.kind.__name__, sanitize_text("\n".join(lines)), pickled_error, call=call
+        )
 
 
 def _pickle_error(error: BaseException) -> bytes:
     try:
-        return exceptions.pickled(error)
+        return exceptions.pickle_exception(error)
     except (ImportError, OSError, MemoryError):  # for lack of files or memory, nothing is imported
         is_plain = type(error).__module__ == "builtins" and all(
             type(value) in (str, int, NoneType) for value in error.args
@@ -181,7 +189,7 @@ def _pickle_error(error: BaseException) -> bytes:
         return pickle.dumps(error) if is_plain else b""
 
 
-def let_go(error: BaseException | None) -> None:
+def release_frames(error: BaseException | None) -> None:
     """Free the variables of the functions that ended with this error, so that there is memory to
     report it."""
     seen: set[int] = set()
@@ -191,18 +199,20 @@ def let_go(error: BaseException | None) -> None:
         error = error.__cause__ or error.__context__
 
 
-def failure_of(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
+def to_failure(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
     """Turn one of this library's own errors into data."""
-    return Failure(type(error).__name__, sendable(f"{error}\n  {on(node, attempt)}"))
+    return Failure(
+        type(error).__name__, sanitize_text(f"{error}\n  {format_attempt(node, attempt)}")
+    )
 
 
-def failed_with(error: MapReduceError, attempt: AttemptId, node: str) -> Failed:
+def to_failed_outcome(error: MapReduceError, attempt: AttemptId, node: str) -> Failed:
     """The outcome of an attempt that ended with one of this library's own errors."""
-    is_local = classify_own(error).is_local
-    return Failed(failure_of(error, attempt, node), retry=is_local, is_local=is_local)
+    is_local = classify_library_error(error).is_local
+    return Failed(to_failure(error, attempt, node), retry=is_local, is_local=is_local)
 
 
-def classify_own(error: MapReduceError) -> Fault:
+def classify_library_error(error: MapReduceError) -> Fault:
     """Classify an error of reading input or of loading functions."""
     fault, cause = classify(error), error.__cause__
     if fault is Fault.NODE:

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
 
-from map_reduce.pickling import HERE
+from map_reduce.pickling import PROCESS
 
 CHAIN_LENGTH_MAX = 100
 
@@ -128,7 +128,7 @@ def _reports_os_errors(error: BaseException) -> bool:
 
 def _is_incomplete_module(error: BaseException) -> bool:
     """Whether a name is missing because a module of the script could not be imported here."""
-    return isinstance(error, NameError) and bool(HERE.problems)
+    return isinstance(error, NameError) and bool(PROCESS.problems)
 
 
 def _is_missing_variable(error: BaseException) -> bool:

@@ -13,10 +13,10 @@ from map_reduce import reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution.error_text import memory_advice
-from map_reduce.execution.failures import let_go
-from map_reduce.execution.map.counting import Ones
-from map_reduce.execution.reduce.formatting import Formatted, unformatted
-from map_reduce.execution.reduce.secondary_sort import InOrder
+from map_reduce.execution.failures import release_frames
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_reduce
+from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival
@@ -50,7 +50,9 @@ def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedF
         if not isinstance(pickled, bytes):
             pickled.seek(0)
             pickled = pickled.read(SEARCHED_BYTES_MAX)
-        name = arrival.variable_at_fault(pickled) if len(pickled) < SEARCHED_BYTES_MAX else ""
+        name = (
+            arrival.find_unloadable_variable(pickled) if len(pickled) < SEARCHED_BYTES_MAX else ""
+        )
         if not name:
             raise
         is_missing = isinstance(error.__cause__, ImportError | AttributeError)
@@ -59,14 +61,14 @@ def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedF
             f"{error}. That is the value of the variable {name!r}{advice}"
         ) from error.__cause__
     except MemoryError as error:
-        let_go(error)
+        release_frames(error)
         raise FunctionError(
             "the functions of the job, the modules that they import and the objects that they use "
             f"do not fit in memory: {memory_advice(memory_mb_max)}"
         ) from None
     if not isinstance(loaded, tuple) or len(loaded) not in (3, 4, 5, 6):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
-    return prepared(*loaded)
+    return assemble_functions(*loaded)
 
 
 def start_job(order: StartAttempt, pickled: Path | None) -> LoadedFunctions:
@@ -89,7 +91,7 @@ def start_job(order: StartAttempt, pickled: Path | None) -> LoadedFunctions:
         return load_functions(file, order.memory_mb_max)
 
 
-def prepared(
+def assemble_functions(
     map: Any,
     reduce: Any,
     combine: Any,
@@ -101,7 +103,7 @@ def prepared(
     asks for it, values are sorted for reduce, and its results are formatted as text."""
     functions = _add_combiner(map, reduce, combine, sorts, sort_values)
     if save_as:
-        return functions._replace(reduce=Formatted(functions.reduce, save_as))
+        return functions._replace(reduce=FormattingReduce(functions.reduce, save_as))
     return functions
 
 
@@ -110,11 +112,11 @@ def _add_combiner(
 ) -> LoadedFunctions:
     is_builtin = isinstance(reduce, reducers.Reducer) and combine in (None, reduce)
     if is_builtin and reduce is reducers.count:
-        return LoadedFunctions(Ones(map), reducers.sum, reducers.sum.combine, sorts)
+        return LoadedFunctions(CountingMap(map), reducers.sum, reducers.sum.combine, sorts)
     if sort_values is not False:
         sort_key = None if sort_values is True else sort_values
         return LoadedFunctions(
-            map, InOrder(reduce, sort_key), None if is_builtin else combine, sorts
+            map, SortingReduce(reduce, sort_key), None if is_builtin else combine, sorts
         )
     if is_builtin:
         combine = reduce.combine if reduce.combines else None
@@ -123,7 +125,7 @@ def _add_combiner(
 
 def adds_up(functions: LoadedFunctions) -> bool:
     """Whether values can be added as they come."""
-    reduce = unformatted(functions.reduce)
+    reduce = unwrap_reduce(functions.reduce)
     function = reduce if functions.combine is None else functions.combine
     return function == reducers.sum.combine or reduces_by_adding(function)
 

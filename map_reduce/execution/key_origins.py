@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from map_reduce.execution.batches import batches_of, name_of
-from map_reduce.execution.error_text import shown
+from map_reduce.execution.batches import describe_record, read_batches
+from map_reduce.execution.error_text import format_value
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.shuffle.sources import Sources, source_names
+from map_reduce.execution.shuffle.sources import ShuffleReader, source_names
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import MapWork, ReduceWork, WholeWork, Work
 from map_reduce.pickling import dumps
 
 
-def origins(work: Work, local: LocalInput, functions: LoadedFunctions, keys: Sequence[Any]) -> str:
+def describe_key_origins(
+    work: Work, local: LocalInput, functions: LoadedFunctions, keys: Sequence[Any]
+) -> str:
     """Explain which record or map output gave each key, or return "" if that cannot be found.
 
     This maps the split again, up to these records.
@@ -28,7 +30,7 @@ def origins(work: Work, local: LocalInput, functions: LoadedFunctions, keys: Seq
         for key, name in _keys_with_origins(work, local, functions):
             for number, wanted in enumerate(keys):
                 if number not in descriptions and _is_same_key(key, wanted):
-                    descriptions[number] = f"{shown(wanted)} is from {name}"
+                    descriptions[number] = f"{format_value(wanted)} is from {name}"
             if len(descriptions) == len(keys):
                 break
     except Exception:  # noqa: BLE001  report the original error instead
@@ -50,14 +52,17 @@ def _keys_with_origins(
     work: Work, local: LocalInput, functions: LoadedFunctions
 ) -> Iterator[tuple[Any, str]]:
     if isinstance(work, MapWork | WholeWork):
-        for batch in batches_of(work.split, local.split):
+        for batch in read_batches(work.split, local.split):
             for index, value in enumerate(batch.values):
                 for key, _ in functions.map(batch.keys[index], value):
-                    yield key, f"{name_of(work.split, batch, index)} ({shown(value)})"
+                    yield (
+                        key,
+                        f"{describe_record(work.split, batch, index)} ({format_value(value)})",
+                    )
     elif isinstance(work, ReduceWork):
         names = source_names(work)
         partitions = range(work.first_partition, work.last_partition)
-        sources = Sources(local.sources, names, partitions)
+        sources = ShuffleReader(local.sources, names, partitions)
         for partition in partitions:
             for _, segment, name in sources.segments(partition):
                 for key in segment.keys:

@@ -6,34 +6,34 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from map_reduce.counters import Begun, PerTask, nothing_more
+from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.reduce.formatting import Formatted
-from map_reduce.execution.reduce.secondary_sort import InOrder
+from map_reduce.execution.reduce.formatting import FormattingReduce
+from map_reduce.execution.reduce.secondary_sort import SortingReduce
 
 
-def prepare(functions: LoadedFunctions, folder: Path) -> None:
+def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
     """Prepare the functions that have a start and an end in each task."""
     for function in (functions.map, functions.reduce):
-        while isinstance(function, InOrder | Formatted):
+        while isinstance(function, SortingReduce | FormattingReduce):
             function = function.reduce
         if isinstance(function, PerTask):
             function.prepare(folder)
 
 
-def begun(function: Any) -> Begun:
+def begin_task(function: Any) -> TaskFunction:
     """Start a map or reduce function for one task."""
     if isinstance(function, PerTask):
         return function.begin()
-    if isinstance(function, InOrder):
-        inner = begun(function.reduce)
-        return Begun(InOrder(inner.call, function.key), inner.end)
-    if isinstance(function, Formatted):
-        inner = begun(function.reduce)
-        formatted = Formatted(inner.call, function.form)
+    if isinstance(function, SortingReduce):
+        inner = begin_task(function.reduce)
+        return TaskFunction(SortingReduce(inner.call, function.key), inner.end)
+    if isinstance(function, FormattingReduce):
+        inner = begin_task(function.reduce)
+        formatted = FormattingReduce(inner.call, function.form)
 
         def end() -> Iterable[tuple[Any, Any]]:
             return ((key, formatted.text(key, result)) for key, result in inner.end())
 
-        return Begun(formatted, end)
-    return Begun(function, nothing_more)
+        return TaskFunction(formatted, end)
+    return TaskFunction(function, no_final_pairs)

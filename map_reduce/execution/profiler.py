@@ -13,7 +13,7 @@ from types import FrameType
 from map_reduce.messages.tally import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
 
-LOOK_INTERVAL_S = 0.05
+SAMPLE_INTERVAL_S = 0.05
 _WORKER_FOLDERS = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 _SITE_PACKAGES = tuple(
@@ -27,7 +27,7 @@ DEPTH_MAX = 50
 NAME_CHARACTERS_MAX = 100
 
 
-def users_frames(frame: FrameType | None) -> list[FrameType]:
+def running_user_frames(frame: FrameType | None) -> list[FrameType]:
     """The frames from a thread's innermost one to the user's function that this library calls.
     Empty if the thread is not in user code."""
     frames = []
@@ -43,7 +43,7 @@ def users_frames(frame: FrameType | None) -> list[FrameType]:
     return [] if library else frames
 
 
-class Watch:
+class UserTimeSampler:
     """The time in user code of one attempt. One thread samples, and others can read at any time.
 
     Args:
@@ -57,12 +57,12 @@ class Watch:
         self.in_user_code_s = 0.0
         self._sampled_s = start_s
 
-    def look(self, frame: FrameType | None, now_s: float) -> None:
+    def sample(self, frame: FrameType | None, now_s: float) -> None:
         """Add the time since the last sample. ``frame``: the watched thread's innermost one."""
         elapsed_s = now_s - self._sampled_s
         self._sampled_s = now_s
         self.watched_s += elapsed_s
-        if frames := users_frames(frame):
+        if frames := running_user_frames(frame):
             self.in_user_code_s += elapsed_s
             if self.profile is not None:
                 self.profile.add(frames, elapsed_s)
@@ -83,7 +83,7 @@ class Profile:
         """Drop the time so far, in which the functions' modules were imported."""
         self._seconds = {}
 
-    def told(self) -> tuple[tuple[str, float], ...]:
+    def top_stacks(self) -> tuple[tuple[str, float], ...]:
         """The stacks with the most time."""
         stacks = sorted([*self._seconds.items()], key=lambda item: -item[1])
         return tuple(stacks[:STACKS_MAX])

@@ -13,18 +13,18 @@ from collections.abc import Callable
 from operator import length_hint
 from typing import NamedTuple
 
-from map_reduce.counters import Tell
-from map_reduce.execution.work_stealing import LOOK_AFTER_S, Extent
+from map_reduce.counters import OriginSource
+from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.work import Rest
 
-SHARED_S_MIN = 0.2
+SPLIT_REDUCE_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
 
-LOST_SHARE = 2
+SPLIT_GAIN_MIN = 2
 """Keys must take so many times longer than the attempt has lasted."""
 
 
-class Stretch(NamedTuple):
+class BatchProgress(NamedTuple):
     """The position in the batch of records or keys that is being processed."""
 
     before: int
@@ -51,39 +51,39 @@ class Stretch(NamedTuple):
         return self.length - length_hint(self.rest) - 1
 
 
-_NO_BATCH = Stretch(0, 0, iter([]), lambda position: "", 0, 0)
+_NO_BATCH = BatchProgress(0, 0, iter([]), lambda position: "", 0, 0)
 
-TakeNote = Callable[[str, int, str, str], None]
+TraceRecord = Callable[[str, int, str, str], None]
 """``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""
 
 
-def nowhere() -> None:
+def return_none() -> None:
     """Return None: the origin if no record is being mapped, and a callback that does nothing."""
 
 
-class Tracker:
+class ProgressTracker:
     """An attempt's state, which a watcher thread can read at any time.
 
     Attributes:
         note: if records are traced, called before each record is mapped and each key reduced.
-        extent: the records to map; the watcher can give some back.
+        window: the records to map; the watcher can give some back.
         origin: the origin of the record that is being mapped, or None.
-        begins_anew: called before the attempt repeats calls of the user's functions.
+        on_restart: called before the attempt repeats calls of the user's functions.
         partitions_left: how many partitions with keys follow the one that is being reduced.
     """
 
-    extent = Extent()  # for attempts that map nothing
+    window = RecordWindow()  # for attempts that map nothing
 
-    def __init__(self, note: TakeNote | None = None) -> None:
+    def __init__(self, note: TraceRecord | None = None) -> None:
         self.note = note
-        self.origin: Tell = nowhere
-        self.begins_anew: Callable[[], None] = nowhere
+        self.origin: OriginSource = return_none
+        self.on_restart: Callable[[], None] = return_none
         self.partitions_left = 0
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()
         self._has_proposed_split = False
 
-    def enter(self, batch: Stretch) -> None:
+    def enter(self, batch: BatchProgress) -> None:
         """Start a new batch."""
         self._batch = batch
 
@@ -96,10 +96,10 @@ class Tracker:
         if batch.since_s is None or self._has_proposed_split:
             return None
         started, spent_s = batch.position() + 1, now_s - batch.since_s
-        if not started or spent_s < LOOK_AFTER_S:
+        if not started or spent_s < FIRST_CHECK_S:
             return None
         left_s = spent_s / started * (batch.length - started + self.partitions_left)
-        if left_s < max(SHARED_S_MIN, LOST_SHARE * (now_s - self._start_s)):
+        if left_s < max(SPLIT_REDUCE_S_MIN, SPLIT_GAIN_MIN * (now_s - self._start_s)):
             return None
         self._has_proposed_split = True
         return Rest(0, 0, 0, spent_s / started, 0.0)

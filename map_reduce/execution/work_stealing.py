@@ -19,10 +19,10 @@ from operator import length_hint
 from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.shuffle.memory import Pace
+from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.messages.work import Rest
 
-LOOK_AFTER_S = 0.02
+FIRST_CHECK_S = 0.02
 """An attempt that has mapped for less time cannot be judged yet."""
 
 STUCK_S = 0.1
@@ -61,7 +61,7 @@ class RecordRange(NamedTuple):
         return self.read.number + self.start
 
 
-class Remainder:
+class RemainingRecords:
     """The rest of a range: records still to be taken, and those given back."""
 
     __slots__ = ("given_back", "values")
@@ -74,11 +74,11 @@ class Remainder:
         return self.given_back + length_hint(self.values)
 
 
-NOTHING_LEFT = Remainder(iter([]))
+NOTHING_LEFT = RemainingRecords(iter([]))
 
 
-def is_heavy(
-    spent_s: float, started: int, left: float, patience_s: float, at_hand_s: float = 0.0
+def should_give_back(
+    spent_s: float, started: int, left: float, patience_s: float, current_record_s: float = 0.0
 ) -> bool:
     """Whether an attempt should give back the records that it has not begun.
 
@@ -87,17 +87,17 @@ def is_heavy(
         started: records that it has begun.
         left: remaining records, as far as known.
         patience_s: for a record; infinite if the attempt must keep them all.
-        at_hand_s: since it began the last one.
+        current_record_s: since it began the last one.
     """
-    if not started or not left or spent_s < LOOK_AFTER_S:
+    if not started or not left or spent_s < FIRST_CHECK_S:
         return False
     record_s = spent_s / started
-    if at_hand_s >= STUCK_S:
-        record_s = max(record_s, at_hand_s)
+    if current_record_s >= STUCK_S:
+        record_s = max(record_s, current_record_s)
     return record_s > patience_s and left * record_s >= REST_S_MIN
 
 
-class Extent:
+class RecordWindow:
     """The records of a split that an attempt maps: first … last - 1, or all from the first on.
 
     The watcher thread calls :meth:`give_back`, and the mapping thread all other methods.
@@ -129,11 +129,13 @@ class Extent:
         self._spent_s = 0.0  # time spent on mapping before that
         self._last_check = 0, 0.0  # records begun at the last check, and since when
 
-    def parts(self, batches: Iterator[Batch], pace: Pace | None = None) -> Iterator[RecordRange]:
+    def parts(
+        self, batches: Iterator[Batch], sizer: BatchSizer | None = None
+    ) -> Iterator[RecordRange]:
         """Yield the extent's records, for a first or later pass over the split.
 
         Args:
-            pace: gives the most records of each part when it begins.
+            sizer: gives the most records of each part when it begins.
         """
         self.close()
         number = bytes_in = 0
@@ -149,7 +151,7 @@ class Extent:
             if 0 < start <= end:
                 self._first_bytes = read.bytes_at(start)
             while start < end:
-                cut = end if pace is None else min(end, start + pace.now)
+                cut = end if sizer is None else min(end, start + sizer.size)
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
                 start = cut
 
@@ -162,7 +164,7 @@ class Extent:
         source = batch.path, batch.number, batch.unit
         return Batch(positions, keys, values, bytes_in, *source)
 
-    def enter(self, part: RecordRange, left: Remainder) -> bool:
+    def enter(self, part: RecordRange, left: RemainingRecords) -> bool:
         """Start these records. Returns False if they were given back while they were read."""
         with self._lock:
             if self._last is not None and part.number >= self._last:
@@ -228,8 +230,11 @@ class Extent:
             left = end - taken + self._estimate_unread(read)
             if self._last_check[0] != started:
                 self._last_check = started, now_s
-            spent_s, at_hand_s = self._spent_s + now_s - self._since_s, now_s - self._last_check[1]
-            if not is_heavy(spent_s, started, left, self._patience_s, at_hand_s):
+            spent_s, current_record_s = (
+                self._spent_s + now_s - self._since_s,
+                now_s - self._last_check[1],
+            )
+            if not should_give_back(spent_s, started, left, self._patience_s, current_record_s):
                 return None
             self._left.given_back += len(list(self._left.values))  # atomic: one call into C
             taken = part.start + len(part.batch.values) - self._left.given_back

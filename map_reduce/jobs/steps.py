@@ -16,21 +16,17 @@ from enum import Enum
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import (
-    BlockRef,
-    Done,
-    EndJob,
-)
+from map_reduce.messages import BlockRef, Done, EndJob
 from map_reduce.messages.identifiers import Member
-from map_reduce.records.steps import RecordWish
+from map_reduce.records.steps import RecordEffect
 from map_reduce.transport.effects import Ask, AskAll
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 T = TypeVar("T")
 
-TELL_TRIES = 4
+END_JOB_TRIES = 4
 """How often to repeat a message to a busy node. If it misses all, its next repair learns of the
 end."""
 
@@ -55,7 +51,7 @@ class PutFile(NamedTuple):
     path: str
 
 
-class Turn(Protocol):
+class StepLock(Protocol):
     """A lock for steps that must not run at the same time, such as a ``threading.Lock``."""
 
     def acquire(self, blocking: bool = True) -> bool: ...
@@ -63,23 +59,23 @@ class Turn(Protocol):
     def release(self) -> None: ...
 
 
-class TakeTurn(NamedTuple):
+class AcquireLock(NamedTuple):
     """Wait for the lock. The steps that take it must release it."""
 
-    lock: Turn
+    lock: StepLock
 
 
-Wish = RecordWish | FetchBlock | StoreBlock | PutFile | Ask | AskAll | TakeTurn
-Steps = Generator[Wish, Any, T]
+StepEffect = RecordEffect | FetchBlock | StoreBlock | PutFile | Ask | AskAll | AcquireLock
+Steps = Generator[StepEffect, Any, T]
 
 
-def in_one(call: Callable[[], T]) -> Steps[T]:
+def as_steps(call: Callable[[], T]) -> Steps[T]:
     """Wrap a call as steps that yield no effect. The call can keep its thread for long."""
     yield from ()
     return call()
 
 
-class Crew(Enum):
+class ThreadGroup(Enum):
     """The groups of threads that execute steps. Each has its own threads, so none waits for the
     work of another."""
 
@@ -88,14 +84,14 @@ class Crew(Enum):
     SENDERS = "master-send"  # messages to other nodes, some of which may be silent
     WRITERS = "master-write"  # writes of records, which can take longer still
     FETCHERS = "fetching"  # fetching the input of attempts, which can be slow
-    KEEPERS = "attempts"  # storing the output of attempts
+    STORERS = "attempts"  # storing the output of attempts
     CHECKERS = "checks"  # checks of functions for clients
 
 
 class Driver(Protocol):
     """Executes steps."""
 
-    def start(self, group: Crew, steps: Steps[None]) -> None:
+    def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
         """Execute steps soon, in parallel with others."""
 
     def finish(self, steps: Steps[T]) -> T:
@@ -105,10 +101,10 @@ class Driver(Protocol):
         """Drop waiting steps, and return when the running ones have ended."""
 
 
-def tell(member: Member, message: EndJob) -> Steps[None]:
+def send_end_job(member: Member, message: EndJob) -> Steps[None]:
     """Notify a node of a job's end. The message can be lost; it is repeated a few times if the node
     is only busy."""
-    for tries_left in reversed(range(TELL_TRIES)):
+    for tries_left in reversed(range(END_JOB_TRIES)):
         try:
             yield Ask(member.address, message, (Done,))
             return
@@ -119,7 +115,7 @@ def tell(member: Member, message: EndJob) -> Steps[None]:
                 return
 
 
-def bits_of(numbers: Iterable[int]) -> bytes:
+def to_bitmap(numbers: Iterable[int]) -> bytes:
     """Return a bitmap with one bit set for each number, as in AdoptJob."""
     bits = bytearray()
     for number in numbers:

@@ -47,7 +47,7 @@ def of_job(job_id: str) -> str:
     return job_id
 
 
-def while_running(job_id: str) -> tuple[str, ...]:
+def temporary_prefixes(job_id: str) -> tuple[str, ...]:
     """The prefixes of blocks that are useless once a job has ended."""
     return (f"{job_id}/input/", f"{job_id}/map/", f"{job_id}/functions")
 
@@ -62,12 +62,12 @@ def is_replicated(name: str) -> bool:
     return not name.startswith(f"{job_of(name)}/map/")
 
 
-def is_only_for_running(name: str) -> bool:
+def is_temporary(name: str) -> bool:
     """Whether the block is deleted as soon as its job has ended."""
-    return name.startswith(while_running(job_of(name)))
+    return name.startswith(temporary_prefixes(job_of(name)))
 
 
-def is_made_by_workers(name: str) -> bool:
+def is_task_output(name: str) -> bool:
     """Whether only nodes store such a block."""
     job_id = job_of(name)
     return name.startswith((f"{job_id}/map/", f"{job_id}/result/", f"{job_id}/parts/"))
@@ -96,11 +96,11 @@ def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
 
 
 def map_output(attempt: AttemptId) -> str:
-    return f"{attempt.job_id}/map/{of_attempt(attempt)}"
+    return f"{attempt.job_id}/map/{attempt_suffix(attempt)}"
 
 
 def result(attempt: AttemptId, choice: int = 0) -> str:
-    return _chosen(f"{attempt.job_id}/result/{of_attempt(attempt)}", choice)
+    return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
@@ -112,7 +112,7 @@ def _chosen(name: str, choice: int) -> str:
     return f"{name}~{choice}" if choice else name
 
 
-def of_attempt(attempt: AttemptId) -> str:
+def attempt_suffix(attempt: AttemptId) -> str:
     """A name that no other attempt of the job in the same phase has."""
     part = f".{attempt.first}" if attempt.first else ""
     return f"{attempt.task}.{attempt.epoch}.{attempt.number}{part}"

@@ -220,24 +220,24 @@ class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
 Split = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
 
 
-def block_of(split: Split) -> BlockRef | None:
+def get_split_block(split: Split) -> BlockRef | None:
     """The block that contains a split; None if the split is inline or in files."""
     return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
 
 
-def records_of(split: Split) -> int | None:
+def count_split_records(split: Split) -> int | None:
     """The number of records in a split; None if unknown, for example for text."""
     return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
 
 
-def path_of(split: Split) -> str:
+def get_split_path(split: Split) -> str:
     """The file that a node must open for the split, or the first of several; "" if none."""
     if isinstance(split, FileTexts):
         return split.prefix + split.files[0].name if split.files else split.prefix
     return split.path if isinstance(split, FileText) else ""
 
 
-def size_bytes_of(split: Split) -> int:
+def get_split_bytes(split: Split) -> int:
     """The size of a split's data."""
     if isinstance(split, FileText):
         return split.end - split.start
@@ -245,6 +245,6 @@ def size_bytes_of(split: Split) -> int:
         return sum(file.size for file in split.files)
     if isinstance(split, UnreadFiles):
         return 0
-    if (block := block_of(split)) is not None:
+    if (block := get_split_block(split)) is not None:
         return block.size_bytes
     return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]

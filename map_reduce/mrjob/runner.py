@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.client.inputs.file_listing import local_path
-from map_reduce.client.inputs.globbing import matches
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.inputs.globbing import expand_pattern
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.files import Files, WholeFiles
@@ -136,7 +136,7 @@ class MRJobRunner:
         if not (steps := job.steps()):
             raise ConfigError(f"{type(job).__name__} has no steps: define a mapper or a reducer")
         self._output = options.output_dir or self._temporary_path("output")
-        destination = place_of(self._output)
+        destination = open_destination(self._output)
         destination.check()
         with contextlib.ExitStack() as until_done:
             server = self._given_server or until_done.enter_context(self._server())
@@ -152,9 +152,9 @@ class MRJobRunner:
         """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
         for path in self._written:
             if not isinstance(path, Path):
-                from map_reduce.readers.storage.remote import pieces_at
+                from map_reduce.readers.storage.remote import read_remote_file
 
-                yield from pieces_at(path)
+                yield from read_remote_file(path)
                 continue
             with open(path, "rb") as file:
                 while chunk := file.read(CHUNK_BYTES):
@@ -303,8 +303,8 @@ class MRJobRunner:
         if is_address(path):
             return [path]
         if os.path.isdir(path):
-            return matches(os.path.join(path, "**", "*"))
-        return matches(path)
+            return expand_pattern(os.path.join(path, "**", "*"))
+        return expand_pattern(path)
 
     def _standard_input(self) -> str:
         """Standard input, or a file with the input that a test has set."""

@@ -18,7 +18,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.counters import Begun, PerTask, origin
+from map_reduce.counters import PerTask, TaskFunction, origin
 from map_reduce.mrjob.compat import jobconf_to_env
 from map_reduce.mrjob.program import Program
 from map_reduce.mrjob.sinks import BundleSink, CombinerSink, InputPosition, LineSink, PairSink
@@ -37,7 +37,7 @@ from map_reduce.mrjob.stages import (
 )
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util.record_clock import beginning
+from map_reduce.util.record_clock import task_setup
 
 WHOLE_FILES_FOLDER = "whole-files"
 """The folder of a worker process for the input files of ``mapper_raw``."""
@@ -90,9 +90,9 @@ class StepFunction(PerTask):
         self.program.prepare(folder)
         self.folder = folder
 
-    def begin(self) -> Begun:
+    def begin(self) -> TaskFunction:
         run = self.run(self)
-        return Begun(run.take, run.end)
+        return TaskFunction(run.take, run.end)
 
 
 class StepMapper:
@@ -131,7 +131,7 @@ class StepMapper:
 
     def _begin(self) -> Iterable[Any]:
         """Create a mapper. Returns its first pairs."""
-        with beginning():
+        with task_setup():
             self._stage = self._new_stage()
             initial = [*self._stage.start()]
         return self._to_pairs(initial)

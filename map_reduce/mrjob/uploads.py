@@ -116,10 +116,10 @@ class UploadedFiles:
                 )
             return name
         if stored:
-            from map_reduce.readers.storage.remote import pieces_at
+            from map_reduce.readers.storage.remote import read_remote_file
 
             self._files[name] = UploadedFile(
-                name, full_path, b"".join(pieces_at(path)), mode, unpacks
+                name, full_path, b"".join(read_remote_file(path)), mode, unpacks
             )
             return name
         try:

@@ -30,9 +30,9 @@ from __future__ import annotations
 
 from map_reduce.pickling import legacy
 from map_reduce.pickling.constants import PROTOCOL, STREAM_PATHS
-from map_reduce.pickling.process_state import HERE
+from map_reduce.pickling.process_state import PROCESS
 
-__all__ = ["HERE", "PROTOCOL", "STREAM_PATHS", "dumps"]
+__all__ = ["PROCESS", "PROTOCOL", "STREAM_PATHS", "dumps"]
 
 legacy.install_finder()
 
@@ -48,4 +48,4 @@ def dumps(value: object) -> bytes:
     # Late, because most worker processes only load pickles.
     from map_reduce.pickling.pickler import DataPickler, Pickler, dump_bytes
 
-    return dump_bytes(value, DataPickler if HERE.is_worker else Pickler)
+    return dump_bytes(value, DataPickler if PROCESS.is_worker else Pickler)

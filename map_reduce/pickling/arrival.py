@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 from map_reduce.pickling import changes, process_settings, rebuild
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
-from map_reduce.pickling.process_state import HERE
+from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.subprocesses import make_main_spec
 from map_reduce.util import environment
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
     from map_reduce.pickling import restoring
 else:
-    machinery = Late("cloudpickle.cloudpickle")
-    restoring = Late("map_reduce.pickling.restoring")
+    machinery = LazyModule("cloudpickle.cloudpickle")
+    restoring = LazyModule("map_reduce.pickling.restoring")
 
 
-class Cargo(NamedTuple):
+class CodeBundle(NamedTuple):
     """Everything that a job's functions need to be loaded and to run. Stored pickles contain the
     fields in this order."""
 
@@ -68,32 +68,32 @@ class Cargo(NamedTuple):
 def arrive(bundle: bytes) -> None:
     """Load everything that a job's functions need, before they are unpickled. Pickles call this
     function; it does nothing in other processes than workers, such as a client."""
-    if HERE.is_worker:
-        _take_in(pickle.loads(bundle))
+    if PROCESS.is_worker:
+        _load_bundle(pickle.loads(bundle))
 
 
 def arrive_sharing(bundle: bytes) -> None:
     """Do what :func:`arrive` does, for functions that share objects with the user's modules. Other
     processes than workers get copies of these objects."""
-    if HERE.is_worker:
+    if PROCESS.is_worker:
         arrive(bundle)
     else:
-        HERE.restorer = restoring.Restorer(pickle.loads(bundle).state)
+        PROCESS.restorer = restoring.Restorer(pickle.loads(bundle).state)
 
 
 def get_shared_object(reference: Any) -> Any:
     """Return an object of the state that has just arrived. Pickles call this function."""
-    return HERE.restorer.shared(reference)
+    return PROCESS.restorer.shared(reference)
 
 
-def _take_in(bundle: Cargo) -> None:
+def _load_bundle(bundle: CodeBundle) -> None:
     main = types.ModuleType("__main__")
     vars(main).update(bundle.main)
     main.__spec__ = make_main_spec(bundle.sources)
     sys.modules["__main__"] = main
     files = {source.name: source.file for source in bundle.sources}
-    HERE.begin(main, files, is_private=bundle.is_private)
-    HERE.variables = {} if bundle.is_private else bundle.variables
+    PROCESS.begin(main, files, is_private=bundle.is_private)
+    PROCESS.variables = {} if bundle.is_private else bundle.variables
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     for file, pieces in bundle.lines.items():
@@ -113,8 +113,8 @@ def _take_in(bundle: Cargo) -> None:
     for name, changed in bundle.changes.items():
         changes.apply(sys.modules[name], changed)
     if bundle.state is not None:
-        HERE.restorer = restoring.Restorer(bundle.state)
-        HERE.restorer.restore()
+        PROCESS.restorer = restoring.Restorer(bundle.state)
+        PROCESS.restorer.restore()
     for pickled in bundle.rest:
         try:
             rest = pickle.loads(pickled)
@@ -137,7 +137,7 @@ class _InspectableUnpickler(pickle._Unpickler):
         return id if found in (arrive, arrive_sharing) else found  # that was done
 
 
-def variable_at_fault(functions: bytes) -> str:
+def find_unloadable_variable(functions: bytes) -> str:
     """Return the name of the variable whose value does not unpickle here; "" if it is something
     else that fails."""
     unpickler = _InspectableUnpickler(io.BytesIO(functions))
@@ -161,17 +161,17 @@ def variable_at_fault(functions: bytes) -> str:
     return ""
 
 
-def imported(count: int) -> tuple[tuple[str, ...], dict[str, str | None]]:
+def imported_packages(count: int) -> tuple[tuple[str, ...], dict[str, str | None]]:
     """Return which modules this process has imported since it had ``count`` ones, without those
     that came with the job, and the job's environment variables.
 
     There are none if a module of the job hides one of this node, because packages can import it."""
-    names = [name for name in [*sys.modules][count:] if name not in HERE.files]
-    for name, file in HERE.files.items():
+    names = [name for name in [*sys.modules][count:] if name not in PROCESS.files]
+    for name, file in PROCESS.files.items():
         local_spec = None if "." in name else importlib.machinery.PathFinder.find_spec(name)
         if local_spec is not None and local_spec.origin != file:
             names = []
-    return tuple(names), dict(HERE.variables)
+    return tuple(names), dict(PROCESS.variables)
 
 
 def _place_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from map_reduce.pickling.results import Parts, dict_from
+from map_reduce.pickling.results import Parts, load_result_dict
 from map_reduce.util.native import compiled
 
 _SEED_BYTES = 16
@@ -46,7 +46,7 @@ class Broadcast(Mapping[Any, Any]):
         """Return the results, always in the same dict."""
         with self._lock:
             if not isinstance(self._contents, dict):
-                self._contents = dict_from(self._contents, self._job_id)
+                self._contents = load_result_dict(self._contents, self._job_id)
             return self._contents
 
     def __getitem__(self, key: Any) -> Any:
@@ -94,7 +94,7 @@ def load_broadcast(parts: Parts, job_id: str) -> Mapping[Any, Any]:
     if compiled is not None:
         with suppress(ValueError):
             return _indexed_broadcast_class()(parts, job_id)
-    return BroadcastDict(dict_from(parts, job_id))
+    return BroadcastDict(load_result_dict(parts, job_id))
 
 
 @cache

@@ -28,15 +28,15 @@ from typing import Any
 from map_reduce.errors import FunctionError
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.pickling.process_state import HERE
-from map_reduce.util.lazy import Late
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.pickling import pickler
 else:
-    pickler = Late("map_reduce.pickling.pickler")
+    pickler = LazyModule("map_reduce.pickling.pickler")
 
 
 _PLAIN_TYPES = frozenset((int, float, complex, str, bool, type(None)))
@@ -110,7 +110,7 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
         value = _resolve_change(current, change)
         if value is not current:
             if isinstance(owner, types.ModuleType):
-                HERE.replaced.setdefault((owner.__name__, name), current)
+                PROCESS.replaced.setdefault((owner.__name__, name), current)
             setattr(owner, name, value)
 
 

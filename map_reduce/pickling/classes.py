@@ -24,14 +24,14 @@ from typing import Any, NamedTuple
 from map_reduce.pickling.ctypes_objects import order_structure_attributes, reduce_ctypes_type
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.ownership import is_user_class
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))

@@ -33,7 +33,7 @@ Chain = tuple[BaseException | None, BaseException | None, bool]
 """``__cause__``, ``__context__`` and ``__suppress_context__``."""
 
 
-def pickled(error: BaseException) -> bytes:
+def pickle_exception(error: BaseException) -> bytes:
     """Pickle an exception as completely as possible; b"" if it is not possible.
 
     Exceptions that end programs are not sent: they would silently end the client.

@@ -16,27 +16,27 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 if TYPE_CHECKING:
     import inspect
 
     from cloudpickle import cloudpickle as machinery
 else:
-    inspect = Late("inspect")
-    machinery = Late("cloudpickle.cloudpickle")
+    inspect = LazyModule("inspect")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 _GLOBAL_OPCODES = {opcode.opmap[name] for name in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")}

@@ -33,7 +33,7 @@ TOKENS: dict[int, str] = {}
 """The tokens of registered markers, by ``id``."""
 
 
-def token_of(value: Any) -> str | None:
+def get_token(value: Any) -> str | None:
     """Return the token of a registered marker, or None for any other object."""
     return TOKENS.get(id(value))
 
@@ -70,7 +70,7 @@ def is_marker_class(kind: Any) -> bool:
     bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing")]
     return (
         kind in bases
-        and all(ownership.is_own(sys.modules.get(base.__module__)) for base in bases)
+        and all(ownership.is_user_module(sys.modules.get(base.__module__)) for base in bases)
         and objects.builtin_base(kind) is object
         and objects.has_default_pickling(kind)
         and not hasattr(kind, "__del__")

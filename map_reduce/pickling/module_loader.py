@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.pickling import markers
-from map_reduce.pickling.process_state import HERE, ImportFailure
+from map_reduce.pickling.process_state import PROCESS, ImportFailure
 
 FUTURE_FLAGS = 0x1FF0000  # flags of code objects that ``from __future__ import`` sets
 
@@ -130,7 +130,7 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
 
     def _record_failure(self, line: int, error: BaseException) -> None:
         file = os.path.basename(self._source.file or self._source.name)
-        HERE.problems.append(ImportFailure(file, line, f"{type(error).__name__}: {error}"))
+        PROCESS.problems.append(ImportFailure(file, line, f"{type(error).__name__}: {error}"))
 
 
 def _failing_line(code: types.CodeType, error: BaseException) -> int:

@@ -32,7 +32,7 @@ from typing import Any
 from map_reduce import errors
 from map_reduce.pickling.introspection import get_static_attribute, unwrap
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.pickling.ownership import is_own, is_user_class
+from map_reduce.pickling.ownership import is_user_class, is_user_module
 
 _PICKLE_METHODS = (
     *("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"),
@@ -104,7 +104,7 @@ def find_constants(kind: Any) -> Mapping[int, tuple[str, str]]:
         and kind.__eq__ is object.__eq__
         and has_default_pickling(kind)
     )
-    if module is None or not is_plain or is_own(module):
+    if module is None or not is_plain or is_user_module(module):
         return {}
     package = sys.modules.get(kind.__module__.partition(".")[0], module)
     return {
@@ -227,7 +227,7 @@ def _new_needs_arguments(kind: Any, base: Any) -> bool:
     return needed > passed
 
 
-def is_read(kind: type) -> bool:
+def is_pickled_as_list(kind: type) -> bool:
     """Whether values of this type are pickled as the items that they yield."""
     return _is_finite_iterator(kind)
 

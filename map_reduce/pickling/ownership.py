@@ -35,7 +35,7 @@ MAIN_NAMES = frozenset({"__main__", "__mp_main__"})
 EXTENSION_SUFFIXES = tuple(importlib.machinery.EXTENSION_SUFFIXES)
 
 
-def is_own(module: object) -> bool:
+def is_user_module(module: object) -> bool:
     """Whether the module is the user's own.
 
     False also for objects in ``sys.modules`` that are not modules.
@@ -50,12 +50,12 @@ def is_own(module: object) -> bool:
         return False
     file = getattr(module, "__file__", None)
     if isinstance(file, str):
-        return is_own_file(name, file)
+        return is_user_file(name, file)
     folders = package_folders(module)
     if folders:  # a namespace package
-        return all(is_own_file(name, os.path.join(folder, "__init__.py")) for folder in folders)
+        return all(is_user_file(name, os.path.join(folder, "__init__.py")) for folder in folders)
     if root != name:  # made at run time by a package, such as six.moves
-        return is_own(sys.modules.get(root))
+        return is_user_module(sys.modules.get(root))
     return getattr(module, "__spec__", None) is None  # frozen modules have one
 
 
@@ -65,7 +65,7 @@ def package_folders(module: types.ModuleType) -> list[str]:
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def is_own_file(name: str, file: str) -> bool:
+def is_user_file(name: str, file: str) -> bool:
     """Whether the module ``name`` with this file is the user's own."""
     if file.endswith(EXTENSION_SUFFIXES) or file.startswith("<frozen"):
         return False
@@ -162,11 +162,11 @@ def managing_packages(value: type) -> set[str]:
     metaclass: type = type(value)
     classes = [*metaclass.__mro__]
     classes += [base for base in value.__mro__[1:] if "__init_subclass__" in vars(base)]
-    installed = (cls for cls in classes if not is_own(sys.modules.get(cls.__module__)))
+    installed = (cls for cls in classes if not is_user_module(sys.modules.get(cls.__module__)))
     return {str(cls.__module__).partition(".")[0] for cls in installed} - sys.stdlib_module_names
 
 
 def is_user_class(value: type) -> bool:
     """Whether the user's own code defines the class."""
     module = sys.modules.get(value.__module__)
-    return module is None or is_own(module)
+    return module is None or is_user_module(module)

@@ -37,7 +37,7 @@ from map_reduce.pickling.introspection import (
     owning_module,
     used_submodules,
 )
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.special_types import (
     ENCODER_OPTIONS,
     META_OPTIONS,
@@ -52,12 +52,12 @@ from map_reduce.pickling.special_types import (
     reducer_from_attributes,
     struct_arguments,
 )
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 _NOT_SENT = ("__builtins__", "__spec__", "__loader__", "__cached__")
@@ -144,7 +144,7 @@ class Pickler(pickle.Pickler):
     def _locate(self, value: Any) -> Any:
         """Return the module that has the object under its name, and that name; None if there is
         none."""
-        if id(value) in process_state.HERE.from_items:
+        if id(value) in process_state.PROCESS.from_items:
             return None  # another worker would import it without the script's changes
         name = getattr(value, "__qualname__", None) or getattr(value, "__name__", None)
         return locate(value, name)
@@ -152,11 +152,11 @@ class Pickler(pickle.Pickler):
     def _reduce_function(self, function: types.FunctionType) -> Any:
         place = self._locate(function)
         if place is not None and not is_sent_by_value(place[0]):
-            if is_own(place[0]):
+            if is_user_module(place[0]):
                 reduced = self.reduce_own_object(function, *place)
                 if reduced is not BY_VALUE:
                     return reduced
-            elif not is_own(owning_module(function.__globals__)):
+            elif not is_user_module(owning_module(function.__globals__)):
                 return NotImplemented
         return replaced_original(function) or self.function_by_value(function)
 
@@ -164,7 +164,7 @@ class Pickler(pickle.Pickler):
         place = self._locate(value)
         if place is None:
             return replaced_original(value) or self.class_by_value(value)
-        if is_own(place[0]) and not is_sent_by_value(place[0]):
+        if is_user_module(place[0]) and not is_sent_by_value(place[0]):
             reduced = self.reduce_own_object(value, *place)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
         if place[0] is types or is_sent_by_value(place[0]):
@@ -275,7 +275,7 @@ class Pickler(pickle.Pickler):
         return rebuild.make_cell, (), contents, None, None, rebuild.fill_cell
 
     def _reduce_module(self, module: types.ModuleType) -> Any:
-        if not is_own(module):
+        if not is_user_module(module):
             name = module.__name__
             if type(module) is not types.ModuleType and sys.modules.get(name) is module:
                 return importlib.import_module, (name,)  # pickle knows plain modules only
@@ -291,7 +291,11 @@ class Pickler(pickle.Pickler):
         """Reduce a function with ``functools.lru_cache``, without its cache."""
         place = self._locate(value)
         if place is not None:
-            reduced = self.reduce_own_object(value, *place) if is_own(place[0]) else NotImplemented
+            reduced = (
+                self.reduce_own_object(value, *place)
+                if is_user_module(place[0])
+                else NotImplemented
+            )
             if reduced is not BY_VALUE:
                 return reduced
         settings = value.cache_parameters()
@@ -306,7 +310,11 @@ class Pickler(pickle.Pickler):
             return NotImplemented if (reducer := find_reducer(kind)) is None else reducer(value)
         place = self._locate(value)
         if place is not None:
-            reduced = self.reduce_own_object(value, *place) if is_own(place[0]) else NotImplemented
+            reduced = (
+                self.reduce_own_object(value, *place)
+                if is_user_module(place[0])
+                else NotImplemented
+            )
             if reduced is not BY_VALUE:
                 return reduced
         return copyreg.__newobj__, (kind,), vars(value)  # type: ignore[attr-defined]
@@ -331,7 +339,7 @@ class Pickler(pickle.Pickler):
         if getattr(owner, name, None) != method:  # a decorator or a subclass hides it
             return NotImplemented
         module = sys.modules.get(type(owner).__module__)
-        if module is None or is_own(module) or getattr(module, name, None) != method:
+        if module is None or is_user_module(module) or getattr(module, name, None) != method:
             return self.reduce_bound_method(owner, name)
         return getattr, (module, name)
 
@@ -343,7 +351,11 @@ class Pickler(pickle.Pickler):
         """Reduce a named object from annotations, such as a TypeVar."""
         place = locate(value, value.__name__)
         if place is not None:
-            reduced = self.reduce_own_object(value, *place) if is_own(place[0]) else NotImplemented
+            reduced = (
+                self.reduce_own_object(value, *place)
+                if is_user_module(place[0])
+                else NotImplemented
+            )
             if reduced is not BY_VALUE:
                 return reduced
         return reduce_typing_by_value(value)
@@ -383,7 +395,7 @@ def _reduce_misplaced_class(kind: type) -> Any:
     owners = (
         candidate
         for candidate in modules
-        if vars(candidate).get(kind.__name__) is kind and not is_own(candidate)
+        if vars(candidate).get(kind.__name__) is kind and not is_user_module(candidate)
     )
     module = next(owners, None)
     return None if module is None else (getattr, (module, kind.__name__))
@@ -394,7 +406,7 @@ def replaced_original(value: Any) -> Any:
     with one of its own, which may use it; None for others."""
     module = sys.modules.get(value.__module__ or "")
     current = getattr(module, value.__name__, value)
-    if current is value or is_own(module):
+    if current is value or is_user_module(module):
         return None
     globals_ = getattr(current, "__globals__", None)
     replacer = (
@@ -402,7 +414,11 @@ def replaced_original(value: Any) -> Any:
         if globals_ is None
         else owning_module(globals_)
     )
-    return (rebuild.find_original, (value.__module__, value.__name__)) if is_own(replacer) else None
+    return (
+        (rebuild.find_original, (value.__module__, value.__name__))
+        if is_user_module(replacer)
+        else None
+    )
 
 
 class DeferredCall:
@@ -439,20 +455,24 @@ class DataPickler(Pickler):
         return BY_VALUE
 
 
-class ReadingPickler(Pickler):
+class IteratorReadingPickler(Pickler):
     """Pickles iterators as lists of their items, which it reads."""
 
     def reducer_override(self, value: Any) -> Any:
-        if objects.is_read(type(value)):
+        if objects.is_pickled_as_list(type(value)):
             return list, (), None, iter(value)
         return Pickler.reducer_override(self, value)
 
 
-class NotReadingPickler(Pickler):
+class IteratorSkippingPickler(Pickler):
     """Pickles iterators as empty lists."""
 
     def reducer_override(self, value: Any) -> Any:
-        return (list, ()) if objects.is_read(type(value)) else super().reducer_override(value)
+        return (
+            (list, ())
+            if objects.is_pickled_as_list(type(value))
+            else super().reducer_override(value)
+        )
 
 
 def _pickle_definition(value: Any) -> bytes | None:

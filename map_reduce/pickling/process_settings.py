@@ -31,11 +31,11 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.pickling.ownership import is_own
-from map_reduce.pickling.process_state import HERE
-from map_reduce.util.descriptors import allow_open_files
+from map_reduce.pickling.ownership import is_user_module
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.descriptors import raise_open_files_limit
 from map_reduce.util.environment import import_path
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 
     from map_reduce.pickling import pickler
 else:
-    logging = Late("logging")
-    pickler = Late("map_reduce.pickling.pickler")
+    logging = LazyModule("logging")
+    pickler = LazyModule("map_reduce.pickling.pickler")
 
 
 OWN_FRAMES = 100
@@ -109,7 +109,7 @@ def _pickle_alone(value: Any) -> bytes:
     return pickler.dump_bytes(value, pickler.Pickler)
 
 
-def settings_taken(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
+def capture_settings(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
     """Return the settings of this process as plain data, without those that have their usual
     value.
 
@@ -362,7 +362,7 @@ def _get_django(dumps: Callable[[Any], bytes]) -> tuple[str, dict[str, Any], boo
     apps = sys.modules["django.apps"].apps
     if apps.ready:  # so that the user's own applications are sent
         own = [app.models_module or app.module for app in apps.get_app_configs()]
-        dumps([module for module in own if is_own(module)])
+        dumps([module for module in own if is_user_module(module)])
     module = getattr(holder, "SETTINGS_MODULE", None) or ""
     return module, _encode_options(values, dumps), apps.ready
 
@@ -456,7 +456,7 @@ _SETTINGS: Mapping[str, Setting] = {
     "pandas": ("pandas", _get_pandas, {}, _set_pandas),
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
     "timeout": ("socket", _get_timeout, None, _set_timeout),
-    "files": ("resource", _get_open_files, 0, allow_open_files),
+    "files": ("resource", _get_open_files, 0, raise_open_files_limit),
     "stack": ("threading", _get_stack, 0, _set_stack),
     "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, _set_warnings),
 }
@@ -494,7 +494,11 @@ def _creating_package(logger: logging.Logger) -> str:
     astropy does; "" for others."""
     kind = type(logger)
     module = sys.modules.get(kind.__module__)
-    return "" if kind.__module__ == "logging" or is_own(module) else kind.__module__.split(".")[0]
+    return (
+        ""
+        if kind.__module__ == "logging" or is_user_module(module)
+        else kind.__module__.split(".")[0]
+    )
 
 
 def _describe_handler(
@@ -562,7 +566,7 @@ def _set_logger(
 
 def _can_write_to(stream: str) -> bool:
     """Whether this is a standard stream, or a file on the script's machine."""
-    return stream in _STREAMS or HERE.is_private
+    return stream in _STREAMS or PROCESS.is_private
 
 
 def _make_handler(

@@ -20,7 +20,7 @@ class ImportFailure(NamedTuple):
     text: str
 
 
-class Here:
+class ProcessState:
     """The state of an ordinary process, such as a client's, until it becomes a worker."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Here:
         self.variables: Mapping[str, str | None] = {}
         """Otherwise those that came with the job."""
 
-    def be_a_worker(self) -> None:
+    def become_worker(self) -> None:
         """Note that this process only runs user code from now on."""
         self.is_worker = True
 
@@ -121,4 +121,4 @@ def _is_from_environ(error: KeyError) -> bool:
     return traceback is not None and traceback.tb_frame.f_globals is vars(os)
 
 
-HERE = Here()
+PROCESS = ProcessState()

@@ -25,15 +25,15 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling import classes, ownership
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.pickling.process_state import HERE
-from map_reduce.util.lazy import Late
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 Namespace = dict[str, Any]
@@ -64,8 +64,8 @@ class ClassState(NamedTuple):
 def main_namespace(attributes: Mapping[str, Any]) -> Namespace:
     """Return the namespace for objects that the script defines: the ``__main__`` module in a worker
     process, and a new one elsewhere."""
-    if HERE.is_worker:
-        return vars(HERE.main)
+    if PROCESS.is_worker:
+        return vars(PROCESS.main)
     return dict(attributes)
 
 
@@ -169,18 +169,18 @@ def set_signal_handlers(handlers: Mapping[int, Any]) -> Any:
 
 def find_original(module: str, name: str) -> Any:
     """Return what a module has under this name, or had until the script's own took its place."""
-    return HERE.replaced.get((module, name)) or get_global(module, name)
+    return PROCESS.replaced.get((module, name)) or get_global(module, name)
 
 
 def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, Any]) -> Any:
     """Run a class statement of the script in ``__main__``, once."""
-    main = vars(HERE.main)
-    if identifier not in HERE.executed_classes:
+    main = vars(PROCESS.main)
+    if identifier not in PROCESS.executed_classes:
         _add_missing(main, uses)
         exec(marshal.loads(code), main)
-        HERE.executed_classes[identifier] = main[name]
+        PROCESS.executed_classes[identifier] = main[name]
         machinery._lookup_class_or_track(identifier, main[name])
-    return HERE.executed_classes[identifier]
+    return PROCESS.executed_classes[identifier]
 
 
 def find_declared_class(identifier: str, name: str) -> Any:
@@ -200,12 +200,12 @@ def find_declared_class(identifier: str, name: str) -> Any:
 
 def fill_main(_: Any, uses: Mapping[str, Any]) -> None:
     """Add globals of the script that the class uses later."""
-    _add_missing(vars(HERE.main), uses)
+    _add_missing(vars(PROCESS.main), uses)
 
 
 def load_singleton(name: str, kind: type) -> Any:
     """Return the object of this class that the script has under this name; make it if necessary."""
-    main = vars(HERE.main if HERE.is_worker else sys.modules["__main__"])
+    main = vars(PROCESS.main if PROCESS.is_worker else sys.modules["__main__"])
     value = main.get(name)
     if type(value) is not kind:
         value = main[name] = object.__new__(kind)
@@ -228,7 +228,7 @@ def make_weak_reference(value: Any) -> weakref.ref[Any]:
     """Return a weak reference; None gives one to an object that no longer exists."""
     if value is None:
         return weakref.ref(set())
-    HERE.kept_alive.append(value)
+    PROCESS.kept_alive.append(value)
     return weakref.ref(value)
 
 
@@ -243,7 +243,7 @@ def fill_with_attributes(value: Any, fields: tuple[Any, dict[str, Any]]) -> None
 def set_plain_attributes(value: Any, attributes: Mapping[str, Any]) -> None:
     """Set plain attributes of an object that others refer to, as they may do to its lists. Only in
     a worker: results do not change the packages of the script that opens them."""
-    if not HERE.is_worker:
+    if not PROCESS.is_worker:
         return
     for name, attribute in attributes.items():
         current = vars(value).get(name)
@@ -255,7 +255,7 @@ def set_plain_attributes(value: Any, attributes: Mapping[str, Any]) -> None:
 
 def fill_weak(container: Any, items: Sequence[Any]) -> None:
     """Add the items to a weak set or dict."""
-    HERE.kept_alive.append(items)
+    PROCESS.kept_alive.append(items)
     container.update(items)
 
 
@@ -293,7 +293,7 @@ def make_function(
 ) -> types.FunctionType:
     """Return a function without its state; in a worker process, the one that ``__main__`` already
     has."""
-    if HERE.is_worker and namespace is vars(HERE.main):
+    if PROCESS.is_worker and namespace is vars(PROCESS.main):
         existing = namespace.get(qualname)
         if isinstance(existing, types.FunctionType) and not cells and existing.__code__ == code:
             return existing
@@ -304,7 +304,7 @@ def make_function(
 def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None:
     """Set a function's state, once. Existing globals stay: other functions use them, and can have
     changed them since."""
-    if function in HERE.filled:
+    if function in PROCESS.filled:
         return
     state = FunctionState(*fields)
     namespace = function.__globals__
@@ -312,8 +312,8 @@ def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None
     for name, value in state.slots.items():
         setattr(function, name, value)
     vars(function).update(state.attributes)
-    if HERE.is_worker:
-        HERE.filled.add(function)
+    if PROCESS.is_worker:
+        PROCESS.filled.add(function)
     if state.is_findable:
         namespace.setdefault(function.__name__, function)
 
@@ -321,21 +321,21 @@ def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None
 def begin_class(cls: type, definition: Any) -> None:
     """Set a part of a class's attributes, before objects of this class are made that the other
     attributes contain."""
-    if cls not in HERE.filled:
+    if cls not in PROCESS.filled:
         classes.set_state(cls, definition)
 
 
 def fill_class(cls: type, fields: tuple[Any, ...]) -> type:
     """Set a class's state, once. Changes that a worker process has made to the class stay."""
-    if cls in HERE.filled:
+    if cls in PROCESS.filled:
         return cls
     state = ClassState(*fields[-3:])  # what begin_class has returned can be before it
-    if HERE.is_worker:
-        HERE.filled.add(cls)
-        if cls.__module__ == HERE.main.__name__:
-            _add_missing(vars(HERE.main), state.uses)
+    if PROCESS.is_worker:
+        PROCESS.filled.add(cls)
+        if cls.__module__ == PROCESS.main.__name__:
+            _add_missing(vars(PROCESS.main), state.uses)
             if state.is_findable:
-                vars(HERE.main).setdefault(cls.__name__, cls)
+                vars(PROCESS.main).setdefault(cls.__name__, cls)
     classes.set_state(cls, state.definition)
     return cls
 
@@ -354,7 +354,7 @@ def find_or_define(
     Raises:
         ImportError, AttributeError: there is neither the module nor a definition.
     """
-    module = HERE.same_module(module_name, file)
+    module = PROCESS.same_module(module_name, file)
     if module is not None or definition is None:
         value: Any = module or importlib.import_module(module_name)
         try:
@@ -366,7 +366,7 @@ def find_or_define(
         else:
             if definition is not None and _lacks_state(module_name, value):
                 value = pickle.loads(definition)
-                HERE.from_items[id(value)] = value
+                PROCESS.from_items[id(value)] = value
                 setattr(owner, name, value)  # so that plain pickle finds it
             return value
     return pickle.loads(definition)
@@ -375,7 +375,7 @@ def find_or_define(
 def _lacks_state(module_name: str, value: Any) -> bool:
     """Whether a worker has imported the object from a module that did not come with the job, and so
     has not the script's changes. Its definition has them, if it can be made from that."""
-    if not HERE.is_worker or module_name in HERE.files or id(value) in HERE.from_items:
+    if not PROCESS.is_worker or module_name in PROCESS.files or id(value) in PROCESS.from_items:
         return False
     return not (isinstance(value, type) and ownership.managing_packages(value))
 

@@ -25,9 +25,9 @@ from map_reduce.pickling import markers, objects, ownership, state, unsent
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.pickling.process_state import HERE
+from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.state import KEEP, ModulesState, ObjectNode, PieceReference
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
     from map_reduce.pickling import introspection, pickler
 else:
-    machinery = Late("cloudpickle.cloudpickle")
-    pickler = Late("map_reduce.pickling.pickler")
-    introspection = Late("map_reduce.pickling.introspection")
+    machinery = LazyModule("cloudpickle.cloudpickle")
+    pickler = LazyModule("map_reduce.pickling.pickler")
+    introspection = LazyModule("map_reduce.pickling.introspection")
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
@@ -135,7 +135,7 @@ class Restorer:
         if id(current) in self._installed and not node.is_installed:
             return False
         if form == state.MARKER:
-            return kind is object and markers.token_of(current) is None
+            return kind is object and markers.get_token(current) is None
         if form in (state.INSTANCE, state.MAPPING, state.COLLECTION):
             limit = current.maxlen if kind is deque else None
             is_member = issubclass(kind, enum.Enum)
@@ -165,9 +165,9 @@ class Restorer:
             self._unfilled[number] = None
         if node.token is not None:
             markers.register(value, node.token)
-        if node.form == state.CLASS and node.detail[1] is not None and HERE.is_worker:
+        if node.form == state.CLASS and node.detail[1] is not None and PROCESS.is_worker:
             machinery._lookup_class_or_track(node.detail[1], value)
-            HERE.filled.add(value)
+            PROCESS.filled.add(value)
 
     def _get_value(self, part: Any) -> Any:
         """Return the object for a part. It is filled later."""
@@ -312,7 +312,7 @@ class Restorer:
     def _fill(self, number: int, levels: int = 0) -> None:
         del self._unfilled[number]
         node, target = self._nodes[number], self._objects[number]
-        if not HERE.is_worker and node.form in (state.MODULE, state.CLASS):
+        if not PROCESS.is_worker and node.form in (state.MODULE, state.CLASS):
             return
         try:
             if node.piece is None or node.form == state.CLASS:

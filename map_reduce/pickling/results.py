@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 from map_reduce.errors import BadKeyError, UserCodeError
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.util.gc_pause import not_collecting
+from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.native import compiled
 
 Lists = tuple[list[Any], list[Any]]
@@ -33,7 +33,7 @@ _BODY_OFFSET = len(_FRAME_HEADER) + 8
 _PLAIN_PREFIXES = (pickle.EMPTY_LIST + pickle.MARK, pickle.EMPTY_LIST * 2)
 
 
-def lists_in(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists]:
+def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists]:
     """Yield the results from the file's position to its end.
 
     Raises:
@@ -44,7 +44,7 @@ def lists_in(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists
     file.seek(start)
     while file.tell() < end:
         try:
-            with not_collecting():
+            with gc_paused():
                 keys, values = load_next(file)
         except Exception as error:  # a user's class can raise anything while it unpickles
             raise UserCodeError(
@@ -54,14 +54,14 @@ def lists_in(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists
         yield keys, values
 
 
-def dict_in(
+def read_result_dict(
     parts: Iterable[tuple[BinaryIO, int]], job_id: str, load_next: LoadNext
 ) -> dict[Any, Any]:
     """Return the results of all parts, in order. Each part comes with its number of results.
 
     Raises:
         BadKeyError: several results have equal keys.
-        UserCodeError: as :func:`lists_in`.
+        UserCodeError: as :func:`read_result_lists`.
     """
     # A dict that has had another key than a str keeps the hashes of its keys. So it need not read
     # all over memory to tell keys apart, and a large one is filled a fifth sooner.
@@ -71,7 +71,7 @@ def dict_in(
     for file, records in parts:
         total += records
         _read_plain_results(results, file)
-        for keys, values in lists_in(file, job_id, load_next):
+        for keys, values in read_result_lists(file, job_id, load_next):
             results.update(zip(keys, values, strict=True))
             _read_plain_results(results, file)
     if len(results) < total:
@@ -89,7 +89,7 @@ def _read_plain_results(results: dict[Any, Any], file: BinaryIO) -> None:
     if compiled is None:
         return
     start = file.tell()
-    with not_collecting():
+    with gc_paused():
         if isinstance(file, io.BytesIO):
             file.seek(compiled.take_results(results, file.getvalue(), start))
             return
@@ -116,9 +116,13 @@ def are_plain(data: bytes) -> bool:
     return at == len(data)
 
 
-def dict_from(parts: Parts, job_id: str, load_next: LoadNext = pickle.load) -> dict[Any, Any]:
-    """Return the results of parts that are in memory, as :func:`dict_in` does."""
-    return dict_in(((io.BytesIO(data), records) for data, records in parts), job_id, load_next)
+def load_result_dict(
+    parts: Parts, job_id: str, load_next: LoadNext = pickle.load
+) -> dict[Any, Any]:
+    """Return the results of parts that are in memory, as :func:`read_result_dict` does."""
+    return read_result_dict(
+        ((io.BytesIO(data), records) for data, records in parts), job_id, load_next
+    )
 
 
 serve_former_names(__name__)

@@ -20,13 +20,13 @@ from map_reduce.pickling import ctypes_objects, markers, objects, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own
-from map_reduce.util.lazy import Late
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
+from map_reduce.util.lazy import LazyModule
 
 if typing.TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 PLAIN_TYPES = frozenset((int, float, str, bytes, bool, tuple, type(None)))
 
@@ -153,7 +153,7 @@ def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
     return {
         id(value): (module, name)
         for module, loaded in [*sys.modules.items()]
-        if type(loaded) is types.ModuleType and not is_own(loaded)
+        if type(loaded) is types.ModuleType and not is_user_module(loaded)
         for name, value in [*vars(loaded).items()]
         if type(value) in kinds
     }
@@ -260,7 +260,7 @@ def _reduce_member(value: Any) -> Any:
 def _reduce_wrapper(value: Any) -> Any:
     """Reduce a function with a decorator of wrapt."""
     place = locate(value, value.__qualname__)
-    if place is not None and not is_own(place[0]):
+    if place is not None and not is_user_module(place[0]):
         return place[1]
     kind = next(base for base in type(value).__mro__ if base.__name__ == "FunctionWrapper")
     return kind, (value.__wrapped__, value._self_wrapper, value._self_enabled)

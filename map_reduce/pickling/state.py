@@ -146,7 +146,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
     return {
         id(value): (module_name, name)
         for module_name, module in reversed([*sys.modules.items()])
-        if type(module) is types.ModuleType and not ownership.is_own(module)
+        if type(module) is types.ModuleType and not ownership.is_user_module(module)
         for name, value in [*vars(module).items()]
         if type(value) not in code
     }

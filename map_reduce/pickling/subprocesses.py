@@ -23,15 +23,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource
-from map_reduce.pickling.process_state import HERE
-from map_reduce.util.lazy import Late
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.pickling import pickler
 else:
-    pickler = Late("map_reduce.pickling.pickler")
+    pickler = LazyModule("map_reduce.pickling.pickler")
 
 
 _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
@@ -51,7 +51,7 @@ class _MainModuleName(str):
         return name
 
     def __reduce__(self) -> Any:
-        main = vars(HERE.main)
+        main = vars(PROCESS.main)
         attributes = {name: main[name] for name in _MAIN_ATTRIBUTES if name in main}
         defined = {name: value for name, value in [*main.items()] if not name.startswith("__")}
         return _set_up_subprocess, (attributes, tuple(self._sources), _pickle_globals(defined))
@@ -77,8 +77,10 @@ def _set_up_subprocess(
     vars(main).update(attributes)
     main.__spec__ = make_main_spec(sources)
     sys.modules["__main__"] = main
-    HERE.be_a_worker()
-    HERE.begin(main, {source.name: source.file for source in sources}, is_private=HERE.is_private)
+    PROCESS.become_worker()
+    PROCESS.begin(
+        main, {source.name: source.file for source in sources}, is_private=PROCESS.is_private
+    )
     if sources:
         sys.meta_path.insert(0, BundleFinder(sources))
     for pickled in defined:

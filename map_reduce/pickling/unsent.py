@@ -13,13 +13,13 @@ from typing import Any, NoReturn
 
 from map_reduce.errors import FunctionError
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     import inspect
 else:
-    inspect = Late("inspect")
+    inspect = LazyModule("inspect")
 
 _ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
 

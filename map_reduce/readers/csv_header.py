@@ -21,7 +21,7 @@ from map_reduce.readers.csv_dialect import (
 )
 from map_reduce.readers.csv_quotes import swallows_rows, with_doubled_quotes
 from map_reduce.readers.csv_separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
-from map_reduce.readers.encoding_detection import LOOK_BYTES
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.lines import Lines, PieceAt, decode_leniently
 
@@ -73,7 +73,7 @@ def detect_header(
     """
     rows = format.rows
     ends = line_ends(format)
-    if ends.carries or (rows.escape and not _is_findable_as_byte(rows.escape, format)):
+    if ends.is_stateful or (rows.escape and not _is_findable_as_byte(rows.escape, format)):
         raise InputEncodingError(
             f"CSV{' with escape=' if rows.escape else ''} in {format.encoding} cannot be read; "
             f"save {path!r} in UTF-8, for example with iconv"
@@ -103,7 +103,7 @@ def detect_header(
         separator, line = separator or line[4], next(remaining, "")
     while line and not line.strip(_EMPTY_ROW):
         line = next(remaining, "")
-    if not line and len(first) >= LOOK_BYTES:
+    if not line and len(first) >= DETECTION_BYTES:
         raise InputUnreadableError(
             f"{path!r} begins with {len(line_sizes)} lines without a row; remove these lines"
         )
@@ -130,10 +130,10 @@ def detect_header(
             chain((line.lstrip(BYTE_ORDER_MARK),), remaining), separator, rows.quoted, where
         )
         columns = _column_names(header, where)
-        if start + sum(line_sizes) >= LOOK_BYTES and not first.endswith(ends.mark):
+        if start + sum(line_sizes) >= DETECTION_BYTES and not first.endswith(ends.mark):
             raise InputUnreadableError(
                 f"the names of the columns in {where} do not end within the first "
-                f"{LOOK_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
+                f"{DETECTION_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
             )
     else:
         columns = _numbered_repeats(rows.columns)

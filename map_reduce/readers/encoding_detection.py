@@ -14,7 +14,7 @@ from map_reduce.errors import InputEncodingError
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.line_endings import WIDE_ENCODINGS, line_ends
 
-LOOK_BYTES = 1 << 18
+DETECTION_BYTES = 1 << 18
 """How many bytes from the beginning of a text are used to detect its line ends."""
 
 
@@ -43,11 +43,11 @@ _DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-
 """Bytes within a word that are letters only in the code pages of DOS and old Macs."""
 
 
-def look(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
+def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
     """Detect a text's format from its first bytes. Also returns the length of its byte-order mark.
 
     A mark overrides the user's encoding, which may be meant for many files. ``first`` has
-    :data:`LOOK_BYTES` bytes, or the whole text.
+    :data:`DETECTION_BYTES` bytes, or the whole text.
 
     Raises:
         InputEncodingError: the encoding does not exist, or is clearly wrong.
@@ -67,7 +67,7 @@ def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
     if format.line_end != "\n" or b"\r" not in first:
         return format
     ends = line_ends(format)
-    if ends.carries or ends.first(first):
+    if ends.is_stateful or ends.first(first):
         return format
     old_mac = msgspec.structs.replace(format, line_end="\r")
     return old_mac if line_ends(old_mac).first(first) else format

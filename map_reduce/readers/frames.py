@@ -29,7 +29,7 @@ def is_frame(data: object) -> bool:
     return hasattr(data, "__arrow_c_stream__") and hasattr(data, "columns")
 
 
-def unfinished(data: object) -> str:
+def lazy_frame_method(data: object) -> str:
     """Return the name of the method that computes a lazy frame, such as one of Dask; else ""."""
     kind = type(data)
     methods = [name for name in ("collect", "compute") if hasattr(kind, name)]
@@ -126,7 +126,7 @@ class FrameRows(Sequence[Any]):
         rows = self._rows(to_pickle=True)
         return type(rows), ([*rows],)
 
-    def followed_by(self, more: Sized) -> FrameRows:
+    def extended_by(self, more: Sized) -> FrameRows:
         """Return these rows together with those that come next in the frame."""
         numbers = range(self._numbers.start, self._numbers.stop + len(more))
         return FrameRows(self._names, self._fields, self._columns, numbers)

@@ -67,7 +67,7 @@ def item_lines(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
             text = decoder.decode(data, is_last)
         except UnicodeError as error:
             raise lines.undecodable(error) from error
-        lines.pass_over(data)
+        lines.skip_bytes(data)
         if items := array.items(text, is_last):
             read = before if is_last else bytes_in
             yield "".join(items).encode("utf-8", "surrogatepass"), read

@@ -14,18 +14,18 @@ from typing import Any
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.encoding_detection import look
+from map_reduce.readers.encoding_detection import detect_encoding
 from map_reduce.readers.json_rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.lines import Lines, PieceAt, Undecodable
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 
 
-def kind_of(format: TextFormat) -> RecordKind:
+def get_record_kind(format: TextFormat) -> RecordKind:
     """Return the reader for the records of a format."""
     return _create_kind(format.rows)
 
 
-def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
+def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
     """Detect a text's format from its first bytes, and the byte and line where its records begin.
     :func:`detect_encoding` does the same for lines.
 
@@ -33,10 +33,10 @@ def begin(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int,
         InputEncodingError: see :func:`detect_encoding`.
         InputUnreadableError: the columns of CSV cannot be separated, or have no unique names.
     """
-    kind = kind_of(format)
+    kind = get_record_kind(format)
     if not kind.is_text:
         return format, 0, 0
-    format, start = look(first, kind.asked(format), path)
+    format, start = detect_encoding(first, kind.initial_format(format), path)
     return (format, start, 0) if start == len(first) else kind.begin(first, format, start, path)
 
 

@@ -32,7 +32,7 @@ class LineEnds(NamedTuple):
 
     mark: bytes
     encoding: str
-    carries: bool
+    is_stateful: bool
     """Whether the meaning of a line's bytes depends on earlier lines."""
 
     def last(self, data: bytes, before: int | None = None) -> int:
@@ -118,7 +118,7 @@ def has_unambiguous_line_end(format: TextFormat) -> bool:
     if ends.encoding == "utf-8" or ends.encoding in WIDE_ENCODINGS:
         return True
     one_byte = len(bytes(range(256)).decode(ends.encoding, "replace")) == 256
-    return not ends.carries and (one_byte or format.line_end < "0")
+    return not ends.is_stateful and (one_byte or format.line_end < "0")
 
 
 @lru_cache(maxsize=64)
@@ -126,9 +126,11 @@ def _line_ends(encoding: str, end: str) -> LineEnds:
     name = codecs.lookup(encoding).name
     if name in WIDE_ENCODINGS:
         return LineEnds(end.encode(name), name, False)
-    carries = name.replace("-", "_").startswith(_STATEFUL)
-    if carries or all(character.encode(name) == character.encode("ascii") for character in "\na"):
-        return LineEnds(end.encode("ascii"), name, carries)
+    is_stateful = name.replace("-", "_").startswith(_STATEFUL)
+    if is_stateful or all(
+        character.encode(name) == character.encode("ascii") for character in "\na"
+    ):
+        return LineEnds(end.encode("ascii"), name, is_stateful)
     mark = end.encode(name)
     if len(mark) == 1 and len(bytes(range(256)).decode(name, "replace")) == 256:  # one byte each
         return LineEnds(mark, name, False)

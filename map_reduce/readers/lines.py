@@ -78,7 +78,7 @@ class Lines:
         by_feeds = format.line_end == "\n"
         self.is_plain = by_feeds and self.ends.encoding == "utf-8" and format.errors == "strict"
         self._decoder = None
-        if self.ends.carries:
+        if self.ends.is_stateful:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
 
     def read(self, pieces: Iterable[PieceAt]) -> Iterator[tuple[list[Any], int]]:
@@ -149,7 +149,7 @@ class Lines:
             content = line.rstrip(b"\r\n" if len(self.ends.mark) == 1 else b"\r\n\0")
             return Undecodable(content, f"not {self.format.encoding}: {_describe_position(error)}")
 
-    def pass_over(self, data: bytes) -> None:
+    def skip_bytes(self, data: bytes) -> None:
         """Count bytes that other code has decoded."""
         self._offset += len(data)
 

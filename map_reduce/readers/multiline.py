@@ -24,7 +24,7 @@ class SeparatedRecords(RecordKind):
 
     unit = "record"
 
-    def asked(self, format: TextFormat) -> TextFormat:
+    def initial_format(self, format: TextFormat) -> TextFormat:
         return msgspec.structs.replace(format, line_end=self.rows.separator)
 
     def begin(

@@ -15,7 +15,7 @@ _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
-def texts_in_folders(paths: Iterable[str]) -> tuple[str, ...]:
+def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:
     """Return the partition columns that are numbers in some paths, and text in others."""
     kinds: dict[str, set[type]] = {}
     for folder in {path.rpartition("/")[0] for path in paths}:
@@ -34,7 +34,7 @@ def parse_partition_columns(
     Args:
         wanted: names of columns; None: all.
         known: the columns in the file itself.
-        texts: see :func:`texts_in_folders`.
+        texts: see :func:`find_text_partitions`.
     """
     columns: dict[str, int | str | None] = {}
     for name, text in _PARTITION_FOLDER.findall(path):

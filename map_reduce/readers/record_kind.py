@@ -39,7 +39,7 @@ class RecordKind:
     def __init__(self, rows: Rows) -> None:
         self.rows = rows
 
-    def asked(self, format: TextFormat) -> TextFormat:
+    def initial_format(self, format: TextFormat) -> TextFormat:
         """Return the format before anything is known about the text."""
         return format
 

@@ -17,16 +17,16 @@ import msgspec
 
 from map_reduce.errors import InputChangedError, InputUnreadableError
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
-from map_reduce.readers.encoding_detection import LOOK_BYTES
-from map_reduce.readers.kinds import begin, kind_of
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends
 from map_reduce.readers.lines import Lines, PieceAt
-from map_reduce.readers.storage.compression import packing_of, unpack
-from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable
+from map_reduce.readers.storage.compression import detect_packing, unpack
+from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 
 if TYPE_CHECKING:
-    from map_reduce.readers.storage.range_reader import StoreFile
+    from map_reduce.readers.storage.range_reader import RemoteFile
 
 
 NESTED_MAX = 8
@@ -60,7 +60,7 @@ class Text(NamedTuple):
         return Lines(self.path, self.format, self.start, packed=self.packed, keep_bad=keep_bad)
 
 
-def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
+def read_texts(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
     """Yield the texts of a split in order. Read each text before the next one.
 
     ``piece_bytes``: how much to read at a time.
@@ -78,9 +78,9 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
                     f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
                     "its address itself instead of a pattern"
                 )
-            yield from texts_of_whole(split, size)
+            yield from read_downloaded_texts(split, size)
             return
-        if kind_of(split.format).is_table:
+        if get_record_kind(split.format).is_table:
             if split.end:
                 yield _table_text(file, split, size)
             file.check_unchanged(split)
@@ -103,7 +103,7 @@ def texts_of(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
         file.check_unchanged(split)
 
 
-def texts_of_pipe(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
+def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
     """Yield the texts of a source that can be read only once, such as standard input.
 
     Raises (also while the pieces are read):
@@ -111,16 +111,16 @@ def texts_of_pipe(path: str, format: TextFormat, piece_bytes: int) -> Iterator[T
     """
     try:
         with os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb") as file:
-            if kind_of(format).is_table:
+            if get_record_kind(format).is_table:
                 yield from _read_piped_table(path, file, format, piece_bytes)
                 return
             source = PipeStream(file)
             yield from _unpack_texts(source, path, format, source, piece_bytes)
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_error(path, error) from error
 
 
-def texts_of_whole(split: FileText, piece_bytes: int) -> Iterator[Text]:
+def read_downloaded_texts(split: FileText, piece_bytes: int) -> Iterator[Text]:
     """Yield the texts of a remote file that can only be downloaded whole.
 
     Raises (also while the pieces are read):
@@ -131,15 +131,15 @@ def texts_of_whole(split: FileText, piece_bytes: int) -> Iterator[Text]:
     with download_file(split) as file:
         size = os.fstat(file.fileno()).st_size
         split = msgspec.structs.replace(split, end=size, file_size=size)
-        if kind_of(split.format).is_table:
+        if get_record_kind(split.format).is_table:
             yield _table_text(file, split, piece_bytes)
             return
         source = SplitStream(file, split)
         yield from _unpack_texts(source, split.path, split.format, source, piece_bytes)
 
 
-def _table_text(file: OpenFile | StoreFile, split: FileText, piece_bytes: int) -> Text:
-    kind: Any = kind_of(split.format)
+def _table_text(file: OpenFile | RemoteFile, split: FileText, piece_bytes: int) -> Text:
+    kind: Any = get_record_kind(split.format)
     pieces = kind.pieces(file, split, piece_bytes)
     return Text(split.path, split.format, split.start, split.first_line, pieces, False)
 
@@ -167,13 +167,13 @@ def _unpack_texts(
     piece_bytes: int,
     depth: int = 0,
 ) -> Iterator[Text]:
-    first = stream.read(max(LOOK_BYTES, piece_bytes))
-    packing = packing_of(first, path) if kind_of(format).is_text else ""
+    first = stream.read(max(DETECTION_BYTES, piece_bytes))
+    packing = detect_packing(first, path) if get_record_kind(format).is_text else ""
     if not packing:
-        format, start, line = begin(first[:LOOK_BYTES], format, path)
+        format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
         raw_pieces = _read_pieces(stream, source, piece_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
-        format, pieces = kind_of(format).unwrapped(lines, raw_pieces)
+        format, pieces = get_record_kind(format).unwrapped(lines, raw_pieces)
         yield Text(path, format, start, line, pieces, depth > 0)
     elif depth == NESTED_MAX:
         raise InputUnreadableError(
@@ -256,7 +256,7 @@ def _next_line(data: bytes, at: int, ends: LineEnds) -> int:
 class SplitStream:
     """The part of a file that belongs to a split. Positions count from its start."""
 
-    def __init__(self, file: OpenFile | StoreFile, split: FileText) -> None:
+    def __init__(self, file: OpenFile | RemoteFile, split: FileText) -> None:
         self._file = file
         self._path = split.path
         self._start = split.start
@@ -272,7 +272,7 @@ class SplitStream:
         try:
             data = self._file.read(wanted)
         except OSError as error:
-            raise unreadable(self._path, error) from error
+            raise unreadable_error(self._path, error) from error
         if not data:
             raise InputChangedError(
                 f"{self._path} became shorter while it was read; submit the job again"
@@ -312,7 +312,7 @@ def lines_before(split: FileText) -> int | None:
     return count
 
 
-def files_of(split: FileText | FileTexts) -> Iterable[FileText]:
+def files_in_split(split: FileText | FileTexts) -> Iterable[FileText]:
     """Return the files of a split, in order."""
     if isinstance(split, FileText):
         return (split,)
@@ -323,7 +323,7 @@ def files_of(split: FileText | FileTexts) -> Iterable[FileText]:
     return prefetch(split.texts())
 
 
-def open_split(split: FileText) -> OpenFile | StoreFile:
+def open_split(split: FileText) -> OpenFile | RemoteFile:
     """Open the file of a split. Raises as :func:`open_file`."""
     if not is_address(split.path):
         return open_file(split.path)

@@ -27,7 +27,7 @@ from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.partition_columns import parse_partition_columns
 from map_reduce.readers.pyarrow_import import import_pyarrow
-from map_reduce.readers.storage.compression import packing_of
+from map_reduce.readers.storage.compression import detect_packing
 from map_reduce.readers.storage.local import OpenFile
 
 BUFFER_BYTES = 1 << 20
@@ -272,7 +272,7 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
         elif first.startswith(b"ARROW1"):
             table = _ArrowTable(source, size, columns)
         else:
-            packing = packing_of(first, path)
+            packing = detect_packing(first, path)
             advice = "it may be text; then pass Csv(…)"
             if packing:
                 advice = f"it is compressed with {packing}; unpack it first"

@@ -36,17 +36,17 @@ from map_reduce.records.journal_format import (
 )
 from map_reduce.records.paxos import Held
 from map_reduce.records.store import new_identity
-from map_reduce.util.fs import File, Folder, OsFolder, cannot_keep
+from map_reduce.util.fs import File, Folder, OsFolder, make_storage_error
 
 log = logging.getLogger(__name__)
 JOURNAL = "journal"
 NEW = "journal.new"
 SET_ASIDE = "journal.damaged"
 
-GROWN = 4
+COMPACT_FACTOR = 4
 """A journal is rewritten if it is larger than its content by this factor,"""
 
-GROWN_BYTES_MIN = 1 << 20
+COMPACT_BYTES_MIN = 1 << 20
 """and larger than this."""
 
 
@@ -68,7 +68,7 @@ def open_records(path: Path, make_room: Callable[[], object] = lambda: None) -> 
             raise
         return DiskRecordStore(folder)
     except OSError as error:
-        raise cannot_keep("records", path, error) from error
+        raise make_storage_error("records", path, error) from error
 
 
 class DiskRecordStore:
@@ -125,7 +125,7 @@ class DiskRecordStore:
                     self._sizes[held.name] = len(data)
                 self._size_bytes += len(data)
                 self._appended += 1
-                if self._size_bytes > max(GROWN_BYTES_MIN, GROWN * self._live_bytes):
+                if self._size_bytes > max(COMPACT_BYTES_MIN, COMPACT_FACTOR * self._live_bytes):
                     self._compact()
             except OSError as error:
                 self._failure = error

@@ -74,7 +74,7 @@ def records_health(members: Sequence[Member], members_max: int) -> Procedure[Rec
             if line.name not in latest or latest[line.name].epoch < line.epoch:
                 latest[line.name] = line
     short, blocked = [], []
-    wanted = odd(min(members_max, len(live)))
+    wanted = round_down_to_odd(min(members_max, len(live)))
     for name, line in sorted(latest.items()):
         live_counts = [sum(replica in live for replica in config) for config in line.configs]
         sizes = [len(config) for config in line.configs]
@@ -98,6 +98,6 @@ def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
     raise Refused(f"{member} did not list its records: {reply}")
 
 
-def odd(members: int) -> int:
+def round_down_to_odd(members: int) -> int:
     """The largest odd number that is at most ``members``."""
     return members - 1 + members % 2

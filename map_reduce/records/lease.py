@@ -68,7 +68,7 @@ def _changing(change: Callable[[Lease], Lease | None]) -> ValueChange:
     return change_value
 
 
-def taken_over(seen_epoch: int, me: Member, lease_s: float) -> ValueChange:
+def take_over_lease(seen_epoch: int, me: Member, lease_s: float) -> ValueChange:
     """Become the master of epoch ``seen_epoch + 1``, unless the epoch has changed."""
     return _changing(
         lambda lease: (
@@ -91,14 +91,14 @@ def fenced(
     return _changing(change)
 
 
-def sealed(epoch: int, me: Member) -> ValueChange:
+def seal_record(epoch: int, me: Member) -> ValueChange:
     """Fence off all masters before ``epoch`` from another record of the job."""
     return _changing(
         lambda lease: Lease(epoch, me, 0.0, lease.payload) if lease.epoch < epoch else None
     )
 
 
-def owned(epoch: int, me: Member, payload: bytes) -> ValueChange:
+def write_as_owner(epoch: int, me: Member, payload: bytes) -> ValueChange:
     """Replace the payload of another record of the job, unless a later master has sealed it.
 
     Only for a master that has read the old payload: it sealed the record, or is the first master.
@@ -106,7 +106,7 @@ def owned(epoch: int, me: Member, payload: bytes) -> ValueChange:
     return _changing(lambda lease: Lease(epoch, me, 0.0, payload) if lease.epoch <= epoch else None)
 
 
-def resigned(epoch: int, me: Member) -> ValueChange:
+def resign_lease(epoch: int, me: Member) -> ValueChange:
     """Give up the lease, so that other nodes need not wait for its end."""
     return _changing(
         lambda lease: (
@@ -117,7 +117,7 @@ def resigned(epoch: int, me: Member) -> ValueChange:
     )
 
 
-def remarked(payload: Callable[[bytes], bytes | None]) -> ValueChange:
+def change_payload(payload: Callable[[bytes], bytes | None]) -> ValueChange:
     """Change the payload without being the master; None leaves it unchanged.
 
     For changes that any member of the cluster can make, such as a job's cancellation. The master

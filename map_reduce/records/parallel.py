@@ -22,14 +22,14 @@ from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Replica
 from map_reduce.transport import Posted
-from map_reduce.transport.lanes import LaneCall, Lanes
+from map_reduce.transport.lanes import LaneCall, LaneExecutor
 from map_reduce.transport.peers import Peers
 
 P = TypeVar("P", Member, Replica)
 PER_PEER_MAX = 4
 
 
-class Parallel:
+class ParallelRequester:
     """Asks many peers at once. Safe to use from many threads.
 
     Args:
@@ -51,7 +51,9 @@ class Parallel:
         self._place_of = place_of or _address_of
         self._peers = peers
         self._here = here
-        self._lanes = Lanes(name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX)
+        self._lanes = LaneExecutor(
+            name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX
+        )
         self._lock = threading.Lock()
         self._unread: list[Posted] = []  # whose replies nobody waits for
 

@@ -96,7 +96,7 @@ from map_reduce.messages.records import (
     RecordState,
     Replica,
 )
-from map_reduce.records.quorums import is_quorum, may_become_quorum, members_of
+from map_reduce.records.quorums import distinct_members, is_quorum, may_become_quorum
 from map_reduce.records.record import Record
 from map_reduce.transport.effects import AskAll
 
@@ -108,10 +108,10 @@ FORGET_INTERVAL_S = 60.0
 WRITERS_MAX = 8
 """A state names the writers of this many of its last versions."""
 
-KNOWN_MAX = 10_000
+HINTS_MAX = 10_000
 """Records whose members a proposer remembers: the last ones used."""
 
-OWN_MAX = 256
+OWN_WRITES_MAX = 256
 """Records for which a proposer remembers its last write: the last ones written."""
 
 BEGUN_MAX = 10_000
@@ -198,7 +198,7 @@ class Acceptor:
         new = Held(held.name, message.ballot, message.ballot, message.state)
         return (*self._replaced(held, new), Reply(RecordAccepted()))
 
-    def all_held(self) -> tuple[Held, ...]:
+    def all_entries(self) -> tuple[Held, ...]:
         """The current knowledge of every record."""
         return tuple(self._held.values())
 
@@ -235,7 +235,7 @@ class Acceptor:
         return self._put(new)
 
 
-def home_of(identity: int, entries: Iterable[Held]) -> Address | None:
+def find_recorded_address(identity: int, entries: Iterable[Held]) -> Address | None:
     """The address under which records know a replica, if it holds any.
 
     Replicas are identified by a number that is stored beside their records. The address in a record
@@ -246,13 +246,13 @@ def home_of(identity: int, entries: Iterable[Held]) -> Address | None:
         member.address
         for entry in entries
         if entry.state is not None
-        for member in members_of(entry.state.configs)
+        for member in distinct_members(entry.state.configs)
         if member.identity == identity
     )
     return addresses.most_common(1)[0][0] if addresses else None
 
 
-class Buried(Exception):
+class RecordWasBuried(Exception):
     """A replica has buried the record: it was deleted, and cannot change any more.
 
     ``wrote``: this call had sent a write before, which may have taken effect.
@@ -263,19 +263,19 @@ class Buried(Exception):
         self.wrote = wrote
 
 
-Change = Callable[[RecordState], RecordState | None]
+StateChange = Callable[[RecordState], RecordState | None]
 """Turns the state read into the state to write, or None to leave it. The proposer sets version and
 writers. It can be called several times, so it must have no side effects."""
 
 
-class Settled(NamedTuple):
+class ChangeOutcome(NamedTuple):
     """The outcome of an attempt to change a record: ``state`` is committed."""
 
     state: RecordState
     changed: bool  # by this call, which wrote ``state``
 
 
-class Known(NamedTuple):
+class MembersHint(NamedTuple):
     """The members that a record last had, as far as the proposer knows."""
 
     epoch: int = 0
@@ -308,7 +308,7 @@ class Proposer:
         self.me = me
         self._attempts_max = attempts_max
         self._number = 0
-        self._known: dict[str, Known] = {}
+        self._known: dict[str, MembersHint] = {}
         self._names = NamesByJob()  # names of the known records
         self._own: dict[str, OwnWrite] = {}
         self._begun: set[str] = set()  # records that were begun by rule 8
@@ -321,7 +321,7 @@ class Proposer:
         """
         try:
             return (yield from self._read(record))
-        except Buried:
+        except RecordWasBuried:
             return record.buried
 
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
@@ -335,7 +335,7 @@ class Proposer:
 
     def compare_and_set(
         self, record: Record, change: Callable[[bytes | None], bytes | None]
-    ) -> RecordProcedure[Settled]:
+    ) -> RecordProcedure[ChangeOutcome]:
         """Set the value to ``change(value)``, or leave it if that is None.
 
         ``change`` can be called several times, but takes effect once or not at all.
@@ -352,7 +352,7 @@ class Proposer:
 
         try:
             outcome = yield from self._change(record, replaced)
-        except Buried as end:
+        except RecordWasBuried as end:
             if not end.wrote:
                 raise _deleted(record) from None
             raise Undecided(
@@ -377,7 +377,7 @@ class Proposer:
 
         try:
             yield from self._change(record, buried)
-        except Buried:
+        except RecordWasBuried:
             return
 
     def reconfigure(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
@@ -392,7 +392,7 @@ class Proposer:
             raise Refused(f"record {record.name} cannot be decided by {_names(members)}")
         try:
             return (yield from self._replace_members(record, members))
-        except Buried:
+        except RecordWasBuried:
             raise _deleted(record) from None
 
     def _replace_members(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
@@ -404,19 +404,19 @@ class Proposer:
             state = yield from self._move(record, state, (members,))
         return state
 
-    def known(self, record: Record) -> Known:
+    def known(self, record: Record) -> MembersHint:
         """The members that this proposer last saw: a hint."""
-        return self._known.get(record.name) or Known(0, record.members)
+        return self._known.get(record.name) or MembersHint(0, record.members)
 
     def hint(self, record: Record, members: Config) -> None:
         """Ask ``members`` first if nothing better is known. The hint can be wrong."""
-        known = self._known.get(record.name) or Known()
+        known = self._known.get(record.name) or MembersHint()
         self._remember(record, known._replace(members=known.members or members))
 
     def also_ask(self, record: Record, replicas: Config) -> None:
         """Also ask ``replicas``, since the known members do not answer. The hint can be wrong."""
         known = self.known(record)
-        both = members_of([replicas, known.members])
+        both = distinct_members([replicas, known.members])
         self._remember(record, known._replace(members=both[:ASKED_MAX]))
 
     def forget(self, record: Record) -> None:
@@ -459,17 +459,17 @@ class Proposer:
             )
         return outcome.state
 
-    def _change(self, record: Record, change: Change) -> RecordProcedure[Settled]:
+    def _change(self, record: Record, change: StateChange) -> RecordProcedure[ChangeOutcome]:
         """Commit ``change`` of the current state, or the current state itself."""
         sent_writes: dict[Ballot, RecordState] = {}  # sent out by this call, outcome unknown
         try:
             return (yield from self._attempt(record, change, sent_writes))
-        except Buried:
-            raise Buried(wrote=bool(sent_writes)) from None
+        except RecordWasBuried:
+            raise RecordWasBuried(wrote=bool(sent_writes)) from None
 
     def _attempt(
-        self, record: Record, change: Change, sent_writes: dict[Ballot, RecordState]
-    ) -> RecordProcedure[Settled]:
+        self, record: Record, change: StateChange, sent_writes: dict[Ballot, RecordState]
+    ) -> RecordProcedure[ChangeOutcome]:
         if (outcome := (yield from self._write_at_once(record, change, sent_writes))) is not None:
             return outcome
         backed_off = 0
@@ -499,15 +499,15 @@ class Proposer:
         )
 
     def _write_at_once(
-        self, record: Record, change: Change, sent_writes: dict[Ballot, RecordState]
-    ) -> RecordProcedure[Settled | None]:
+        self, record: Record, change: StateChange, sent_writes: dict[Ballot, RecordState]
+    ) -> RecordProcedure[ChangeOutcome | None]:
         """Write in one round trip by rule 7 or 8; None if that is impossible or failed."""
         own = self._own.pop(record.name, None)  # each step is used once
         if own is not None:
             read, ballot = own.state, self._next_step(own.ballot)
         elif self._may_begin(record):
             self._begun.add(record.name)
-            read, ballot = record.at_birth, Ballot(0, 0, self.me)
+            read, ballot = record.initial_state, Ballot(0, 0, self.me)
         else:
             return None
         new = change(read)
@@ -515,15 +515,19 @@ class Proposer:
             return None
         new = sent_writes[ballot] = _following(read, new, ballot)
         accepted = yield from self._accept(record, ballot, read, new)
-        return Settled(new, True) if accepted else None
+        return ChangeOutcome(new, True) if accepted else None
 
     def _may_begin(self, record: Record) -> bool:
         unused = record.name not in self._begun and len(self._begun) < BEGUN_MAX
         return unused and record.first == self.me
 
     def _prepare(
-        self, record: Record, ballot: Ballot, change: Change, sent_writes: dict[Ballot, RecordState]
-    ) -> RecordProcedure[tuple[RecordState, RecordState, Settled] | None]:
+        self,
+        record: Record,
+        ballot: Ballot,
+        change: StateChange,
+        sent_writes: dict[Ballot, RecordState],
+    ) -> RecordProcedure[tuple[RecordState, RecordState, ChangeOutcome] | None]:
         """Phase 1: the state read, the state to write, and the outcome if that commits; or None."""
         answers: HeldAnswers = {}
         extra_configs: tuple[Config, ...] = ()
@@ -534,10 +538,10 @@ class Proposer:
             own = self._found_own(record, sent_writes, read)
             new = change(read) if own is None else None
             if new is None:
-                return read, read, Settled(own or read, own is not None)
+                return read, read, ChangeOutcome(own or read, own is not None)
             new = _following(read, new, ballot)
             if self._is_quorum(answers, self._deciding(new)):
-                return read, new, Settled(new, True)
+                return read, new, ChangeOutcome(new, True)
             extra_configs = self._deciding(new)
         return None
 
@@ -572,7 +576,7 @@ class Proposer:
 
         messages: dict[Replica, Message] = {
             replica: AcceptRecord(record.name, replica.identity, ballot, new)
-            for replica in members_of(configs)
+            for replica in distinct_members(configs)
         }
         replies = yield AskAll(messages, enough=enough)
         _check_buried(replies)
@@ -588,7 +592,7 @@ class Proposer:
         own = self._own.pop(record.name, write)
         if write.state.epoch <= write.ballot.epoch:  # rule 4
             self._own[record.name] = max(own, write, key=lambda candidate: candidate.ballot)
-        if len(self._own) > OWN_MAX:
+        if len(self._own) > OWN_WRITES_MAX:
             del self._own[next(iter(self._own))]
 
     def _collect(
@@ -614,7 +618,7 @@ class Proposer:
             configs = deciding(known)
             if self._is_quorum(known, configs) or self._is_stale(record, ballot, known):
                 return True
-            if not all(replica in replicas_to_ask for replica in members_of(configs)):
+            if not all(replica in replicas_to_ask for replica in distinct_members(configs)):
                 return True
             # A replica that has lost its memory does not count here: others can name more members.
             outbid = [r for r, reply in replies.items() if isinstance(reply, RecordConflict)]
@@ -622,7 +626,7 @@ class Proposer:
 
         replicas_to_ask: dict[Replica, None] = dict.fromkeys(self.known(record).members)
         while True:
-            replicas_to_ask |= dict.fromkeys(members_of(deciding(answers)) if answers else ())
+            replicas_to_ask |= dict.fromkeys(distinct_members(deciding(answers)) if answers else ())
             unanswered = [replica for replica in replicas_to_ask if replica not in answers]
             replies = yield AskAll(
                 {r: _request(record, r, ballot) for r in unanswered}, enough=enough
@@ -638,7 +642,9 @@ class Proposer:
                 return True
             if any(isinstance(reply, RecordConflict) for reply in replies.values()):
                 return False
-            unasked = [replica for replica in members_of(configs) if replica not in replicas_to_ask]
+            unasked = [
+                replica for replica in distinct_members(configs) if replica not in replicas_to_ask
+            ]
             unasked += [replica for replica in record.members if replica not in replicas_to_ask]
             if not unasked:
                 return False
@@ -647,7 +653,7 @@ class Proposer:
     def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
         """Return the state accepted at the highest ballot; the initial state if none was
         accepted."""
-        accepted, state = NO_BALLOT, record.at_birth
+        accepted, state = NO_BALLOT, record.initial_state
         for reply in answers.values():
             if reply.state is not None and reply.accepted > accepted:
                 accepted, state = reply.accepted, reply.state
@@ -666,8 +672,8 @@ class Proposer:
 
     def _learn(self, record: Record, state: RecordState) -> None:
         if state.epoch >= self.known(record).epoch:
-            members = members_of(state.configs[::-1])
-            self._remember(record, Known(state.epoch, members))
+            members = distinct_members(state.configs[::-1])
+            self._remember(record, MembersHint(state.epoch, members))
 
     def _learn_conflicts(self, record: Record, replies: Replies) -> None:
         """Learn the higher ballots of other proposers, to outbid them next time."""
@@ -678,11 +684,11 @@ class Proposer:
                 if reply.promised.epoch > known.epoch:
                     self._remember(record, known._replace(epoch=reply.promised.epoch))
 
-    def _remember(self, record: Record, known: Known) -> None:
+    def _remember(self, record: Record, known: MembersHint) -> None:
         self._known.pop(record.name, None)
         self._known[record.name] = known
         self._names.add(record.name)
-        if len(self._known) > KNOWN_MAX:
+        if len(self._known) > HINTS_MAX:
             oldest = next(iter(self._known))
             del self._known[oldest]
             self._names.discard(oldest)
@@ -716,7 +722,7 @@ def _any_buried(replies: Replies) -> bool:
 
 def _check_buried(replies: Replies) -> None:
     if _any_buried(replies):
-        raise Buried
+        raise RecordWasBuried
 
 
 def _deleted(record: Record) -> Refused:

@@ -25,7 +25,7 @@ def may_become_quorum(refusing: Collection[Replica], configs: Iterable[Config]) 
     )
 
 
-def members_of(configs: Iterable[Config]) -> tuple[Replica, ...]:
+def distinct_members(configs: Iterable[Config]) -> tuple[Replica, ...]:
     """All replicas of the configurations, each once, in order of appearance."""
     configs = tuple(configs)
     if len(configs) == 1:

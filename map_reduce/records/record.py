@@ -28,14 +28,14 @@ class Record(NamedTuple):
     first: Member | None = None  # see Birth
 
     @property
-    def at_birth(self) -> RecordState:
+    def initial_state(self) -> RecordState:
         """The state of the record before its first write."""
         return RecordState(None, (self.members,), 0, 0, (), born=self.members)
 
     @property
     def buried(self) -> RecordState:
         """The state of a record that was deleted so long ago that only its name is remembered."""
-        return msgspec.structs.replace(self.at_birth, deleted=True)
+        return msgspec.structs.replace(self.initial_state, deleted=True)
 
 
 class Birth(msgspec.Struct, frozen=True, array_like=True, dict=True):

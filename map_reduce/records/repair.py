@@ -24,20 +24,20 @@ from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_PAUSE_S_MAX
 from map_reduce.records.paxos import FORGET_INTERVAL_S, Held
-from map_reduce.records.quorums import members_of, next_config
+from map_reduce.records.quorums import distinct_members, next_config
 from map_reduce.records.record import Record
-from map_reduce.records.repair_plan import Care, Fellows
+from map_reduce.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
 from map_reduce.records.steps import (
     FindOwners,
     FindReplicas,
     ForgetRecord,
     MoveRecord,
+    ProbeReplicas,
     ReadRecord,
+    RecordEffect,
     RecordSteps,
-    RecordWish,
-    SeeReplicas,
 )
-from map_reduce.records.tombstones import NAMES_MAX, Burials, forgettable
+from map_reduce.records.tombstones import NAMES_MAX, TombstoneChecks, find_expired_names
 from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.effects import Sleep
@@ -59,26 +59,26 @@ PROBE_AGE_S_MAX = 30.0
 PROBES_MAX = 64
 
 
-def forget_old(own: CaredReplica, names_max: int) -> None:
+def forget_expired_names(own: RepairableReplica, names_max: int) -> None:
     """Forget the buried names that need not be remembered any longer."""
-    for name in forgettable(own.all_held(), int(time.time()), names_max):
+    for name in find_expired_names(own.all_entries(), int(time.time()), names_max):
         own.forget(name)
 
 
-class CaredReplica(Protocol):
+class RepairableReplica(Protocol):
     """The part of the node's ``OwnReplica`` that is used here."""
 
     me: Replica
     leaving: bool
 
-    def all_held(self) -> tuple[Held, ...]: ...
+    def all_entries(self) -> tuple[Held, ...]: ...
 
     def bury(self, name: str, now_s: int) -> None: ...
 
     def forget(self, name: str) -> None: ...
 
 
-class RecordCare:
+class RecordRepair:
     """Replaces the lost members of a node's records, and buries deleted records.
 
     Args:
@@ -92,13 +92,13 @@ class RecordCare:
     def __init__(
         self,
         *,
-        carry_out: Callable[[RecordWish], object],
-        own: CaredReplica,
+        carry_out: Callable[[RecordEffect], object],
+        own: RepairableReplica,
         ring: Callable[[], Iterable[Member]],
         clock: Clock,
         members_max: int,
         gone_after_s: float,
-        dice: random.Random,
+        rng: random.Random,
         buried_max: int = NAMES_MAX,
         pause_s_max: float = RECORD_PAUSE_S_MAX,
         place_of: Callable[[Replica], Address] = lambda replica: replica.address,
@@ -109,14 +109,16 @@ class RecordCare:
         self._ring = ring
         self._clock = clock
         self._members_max = members_max
-        self._dice = dice
+        self._rng = rng
         self._buried_max = buried_max
-        self._tracker = Fellows(clock.now_s, gone_after_s=gone_after_s, pause_s_max=pause_s_max)
-        turn_s = min(5.0, gone_after_s / 6)
-        self._planner = Care(
-            own.me, clock.now_s, dice.random, members_max=members_max, turn_s=turn_s
+        self._tracker = ReplicaTracker(
+            clock.now_s, gone_after_s=gone_after_s, pause_s_max=pause_s_max
         )
-        self._tombstones = Burials(clock.now_s, dice.random)
+        turn_s = min(5.0, gone_after_s / 6)
+        self._planner = ReconfigurationPlanner(
+            own.me, clock.now_s, rng.random, members_max=members_max, turn_s=turn_s
+        )
+        self._tombstones = TombstoneChecks(clock.now_s, rng.random)
         self._last_probes: dict[Replica, tuple[Member, float]] = {}  # of replicas in the ring
         self._stop = threading.Event()
         self._next_forget_s = clock.now_s() + FORGET_INTERVAL_S
@@ -128,8 +130,8 @@ class RecordCare:
 
     def steps(self) -> RecordSteps[None]:
         until_s = self._clock.now_s() + STEP_S_MAX
-        entries = [entry for entry in self._own.all_held() if entry.state is not None]
-        self._dice.shuffle(entries)
+        entries = [entry for entry in self._own.all_entries() if entry.state is not None]
+        self._rng.shuffle(entries)
         ring = {member.address: member for member in self._ring()}
         yield from self._probe_members(entries, ring)
         self._tombstones.keep(entry.name for entry in entries)
@@ -146,7 +148,7 @@ class RecordCare:
                 yield from self._bury(entry)
         if self._clock.now_s() >= self._next_forget_s:
             self._next_forget_s = self._clock.now_s() + FORGET_INTERVAL_S
-            forget_old(self._own, self._buried_max)
+            forget_expired_names(self._own, self._buried_max)
 
     def stop(self) -> None:
         """Make a running step end soon."""
@@ -161,15 +163,15 @@ class RecordCare:
         for configs in dict.fromkeys(
             entry.state.configs for entry in entries if entry.state is not None
         ):
-            members = members_of(configs)
+            members = distinct_members(configs)
             if me in members:
                 co_members.update(dict.fromkeys(members))
         co_members.pop(me, None)
         self._tracker.keep([*(replica.address for replica in co_members), me.address])
         self._tracker.saw(me, away=self._place_of(me) != me.address)
         unsure = [replica for replica in co_members if not self._is_fresh(replica, ring, now_s)]
-        self._dice.shuffle(unsure)
-        responders = yield SeeReplicas(unsure[:PROBES_MAX])
+        self._rng.shuffle(unsure)
+        responders = yield ProbeReplicas(unsure[:PROBES_MAX])
         displaced = False
         for replica in unsure[:PROBES_MAX]:
             place, responder = self._place_of(replica), responders.get(replica)
@@ -218,7 +220,7 @@ class RecordCare:
         """Live replicas, from the record's place on the ring on."""
         assert held.state is not None
         line = yield FindOwners(identifier_of(names.job_of(held.name)))
-        count = self._members_max + len(members_of(held.state.configs))
+        count = self._members_max + len(distinct_members(held.state.configs))
         own_address = self._place_of(self._own.me)
         members = tuple(
             member
@@ -227,7 +229,7 @@ class RecordCare:
         )
         replicas = yield FindReplicas(members)
         candidates = [replicas[member] for member in members if member in replicas]
-        responders = yield SeeReplicas(candidates)  # the others are about to leave
+        responders = yield ProbeReplicas(candidates)  # the others are about to leave
         return tuple(replica for replica in candidates if responders.get(replica) == replica)
 
     def _reconfigure(self, held: Held, members: Config) -> RecordSteps[bool]:
@@ -255,7 +257,7 @@ class RecordCare:
         self._own.leaving = True
         until_s = self._clock.now_s() + within_s
         ring = {member.address: member for member in self._ring()}
-        for held in self._own.all_held():
+        for held in self._own.all_entries():
             state, me = held.state, self._own.me
             if state is None or state.deleted or me not in state.configs[-1]:
                 continue

@@ -30,15 +30,15 @@ import msgspec
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_MOVE_AFTER_S, RECORD_PAUSE_S_MAX
-from map_reduce.records.health import odd
+from map_reduce.records.health import round_down_to_odd
 from map_reduce.records.paxos import Held
-from map_reduce.records.quorums import members_of, next_config
+from map_reduce.records.quorums import distinct_members, next_config
 
 TURN_S = 5.0
 RETRY_S_MAX = 300.0
 
 
-class Fellows:
+class ReplicaTracker:
     """Tracks which of the replicas that share records with this node are gone.
 
     Args:
@@ -109,7 +109,7 @@ class _Turn(msgspec.Struct):
     failures: int = 0
 
 
-class Care:
+class ReconfigurationPlanner:
     """Decides which members a record should have, and when this node makes the change.
 
     Args:
@@ -138,9 +138,9 @@ class Care:
     def needed(self, held: Held, gone: Callable[[Replica], bool], nodes: int) -> bool:
         """Whether a change can be due, in a ring of ``nodes`` nodes."""
         state = held.state
-        if state is None or self._me not in members_of(state.configs):
+        if state is None or self._me not in distinct_members(state.configs):
             return False
-        wanted = odd(min(self._members_max, nodes))
+        wanted = round_down_to_odd(min(self._members_max, nodes))
         last = state.configs[-1]
         return len(state.configs) == 2 or len(last) < wanted or any(map(gone, last))
 
@@ -157,7 +157,7 @@ class Care:
         lost = [replica for replica in last if gone(replica)]
         target = next_config(last, lost, candidates, self._members_max)
         if len(target) > len(last):
-            target = target[: max(len(last), odd(len(target)))]
+            target = target[: max(len(last), round_down_to_odd(len(target)))]
         if len(state.configs) == 1 and set(target) == set(last):
             self._turns.pop(held.name, None)
             return None
@@ -181,5 +181,5 @@ class Care:
 
     def _rank(self, state: RecordState, gone: Callable[[Replica], bool]) -> int:
         """How many present members come before this one."""
-        present = [replica for replica in members_of(state.configs) if not gone(replica)]
+        present = [replica for replica in distinct_members(state.configs) if not gone(replica)]
         return present.index(self._me) if self._me in present else len(present)

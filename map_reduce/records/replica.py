@@ -7,7 +7,7 @@ for the disk at the same time; no lock is held meanwhile.
 If the disk fails, the replica's memory is ahead of its disk, so its answers cannot be relied on.
 It keeps no records, and answers No to every request, even to those that are waiting. Once the
 disk has taken all of that memory, the failure looks like lost answers, and the replica continues
-(:meth:`OwnReplica.renew`).
+(:meth:`LocalReplica.renew`).
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from collections.abc import Callable
 from map_reduce.messages import Message, No
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaIs
-from map_reduce.records.paxos import Acceptor, Held, Persist, ReplicaEffect, home_of
+from map_reduce.records.paxos import Acceptor, Held, Persist, ReplicaEffect, find_recorded_address
 from map_reduce.records.store import RecordStore
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
-class OwnReplica:
+class LocalReplica:
     """The replica of this node: its acceptor, with a lock and a store. Safe to use from many
     threads.
 
@@ -35,7 +35,9 @@ class OwnReplica:
 
     def __init__(self, address: Address, store: RecordStore) -> None:
         self.address = address
-        self.me = Replica(home_of(store.identity, store.held()) or address, store.identity)
+        self.me = Replica(
+            find_recorded_address(store.identity, store.held()) or address, store.identity
+        )
         self.waits_for_disk = store.waits_for_disk
         self._store = store
         self._lock = threading.Lock()
@@ -54,7 +56,7 @@ class OwnReplica:
         if isinstance(message, ListRecords):
             from map_reduce.records.health import answer_list  # late: only to inspect a ring
 
-            return answer_list(self.me, self.all_held(), message)
+            return answer_list(self.me, self.all_entries(), message)
         replies: list[Message] = []
         if not self._execute(lambda: self._acceptor.handle(message) or (), replies):
             return self._refusal()
@@ -65,14 +67,14 @@ class OwnReplica:
         """Why the replica keeps no records; "" if it does."""
         return "" if self._failure is None else str(self._failure)
 
-    def all_held(self) -> tuple[Held, ...]:
+    def all_entries(self) -> tuple[Held, ...]:
         """The current knowledge of every record, durable or not."""
         with self._lock:
-            return self._acceptor.all_held()
+            return self._acceptor.all_entries()
 
     def count(self) -> int:
         """Number of records that are kept here, without deleted ones."""
-        return sum(not held.buried_s for held in self.all_held())
+        return sum(not held.buried_s for held in self.all_entries())
 
     def value_of(self, name: str) -> bytes | None:
         """The last value that this replica accepted; the record's value can differ."""
@@ -122,7 +124,7 @@ class OwnReplica:
             if self._failure is None or self.leaving:
                 return False
             try:
-                self._store.renew(self._acceptor.all_held())
+                self._store.renew(self._acceptor.all_entries())
             except OSError as error:
                 self._failure = error
                 return False

@@ -48,17 +48,17 @@ from map_reduce.messages.records import (
     ReplicaIs,
 )
 from map_reduce.records.lease import ValueChange
-from map_reduce.records.parallel import Parallel
-from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure, Replies, Settled
+from map_reduce.records.parallel import ParallelRequester
+from map_reduce.records.paxos import BackOff, ChangeOutcome, Proposer, RecordProcedure, Replies
 from map_reduce.records.record import Record
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.replica import LocalReplica
 from map_reduce.ring.placement import replica_group
 from map_reduce.transport import Clock
 from map_reduce.transport.effects import AskAll, never_enough
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 T = TypeVar("T")
 
@@ -85,8 +85,8 @@ class Records:
         own: this node's replica; None for a client.
         members_max: how many members :meth:`choose_members` chooses.
         timeout_s: how long one request waits for replicas that are not busy.
-        dice: draws the waits between attempts that other proposers outbid.
-        everybody: returns all members of the ring, to find replicas that have moved.
+        rng: draws the waits between attempts that other proposers outbid.
+        ring_members: returns all members of the ring, to find replicas that have moved.
         alone: whether this node keeps all records by itself. Then no call runs out of time, however
             late this process is.
     """
@@ -98,11 +98,11 @@ class Records:
         clock: Clock,
         me: Member,
         locate: Callable[[Identifier], tuple[Member, ...]],
-        own: OwnReplica | None = None,
+        own: LocalReplica | None = None,
         members_max: int = 5,
         timeout_s: float,
-        dice: random.Random,
-        everybody: Callable[[], Iterable[Member]] = tuple,
+        rng: random.Random,
+        ring_members: Callable[[], Iterable[Member]] = tuple,
         alone: bool = False,
     ) -> None:
         self._alone = alone
@@ -112,18 +112,18 @@ class Records:
         self._members_max = members_max
         self._timeout_s = timeout_s
         self._peers = peers
-        self._dice = dice
+        self._rng = rng
         self._lock = threading.Lock()
         self._proposer = Proposer(me)
-        self._everybody = everybody
+        self._ring_members = ring_members
         self._replicas: dict[Member, Replica] = {}
         self._places: dict[int, Address] = {}  # by identity: where each replica last answered
-        self.last_places: Mapping[int, Address] = {}
+        self.last_addresses: Mapping[int, Address] = {}
         """The same before this process began: only to name replicas that are silent since then."""
         self._closing = threading.Event()
         if own is not None:
             self._places[own.me.identity] = own.address
-        self._parallel = Parallel(
+        self._parallel = ParallelRequester(
             peers,
             "map-reduce-records",
             threads_max=THREADS_MAX,
@@ -159,12 +159,12 @@ class Records:
         ask = {member: GetRecord(record.name, member.identity) for member in members}
         replies = self._parallel.ask(ask, self._ask_s, never_enough)
         answering = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
-        known = {**self.last_places, **self._places}
+        known = {**self.last_addresses, **self._places}
         return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
 
-    def identities_of(self, members: tuple[Member, ...]) -> dict[Member, int]:
+    def find_identities(self, members: tuple[Member, ...]) -> dict[Member, int]:
         """The identities of the replicas of the nodes that answer."""
-        return {member: replica.identity for member, replica in self.replicas_of(members).items()}
+        return {member: replica.identity for member, replica in self.find_replicas(members).items()}
 
     def read(self, record: Record, *, within_s: float = WITHIN_S) -> RecordState:
         """The committed state. A record never written has version 0 and the value None.
@@ -174,7 +174,9 @@ class Records:
         """
         return self._run(record, self._proposer.read(record), within_s)
 
-    def change(self, record: Record, change: ValueChange, *, within_s: float = WITHIN_S) -> Settled:
+    def change(
+        self, record: Record, change: ValueChange, *, within_s: float = WITHIN_S
+    ) -> ChangeOutcome:
         """Set the value to ``change(value)``, or leave it if that is None.
 
         ``change`` can be called several times, but takes effect once or not at all. A lock is held
@@ -226,14 +228,14 @@ class Records:
         for start in range(0, len(members), self._members_max):
             if len(chosen) < self._members_max:
                 asked = members[start : start + self._members_max]
-                replicas = self.replicas_of(asked)
+                replicas = self.find_replicas(asked)
                 chosen += [replicas[member] for member in asked if member in replicas]
         if not chosen:
             names = ", ".join(map(str, members)) or "no nodes"
             raise Unreachable(f"none of {names} can store records, or none answers")
         return chosen[: self._members_max]
 
-    def replicas_of(self, members: tuple[Member, ...]) -> dict[Member, Replica]:
+    def find_replicas(self, members: tuple[Member, ...]) -> dict[Member, Replica]:
         """The replicas of the nodes that answer. Each incarnation is asked once."""
         with self._lock:
             known = {m: self._replicas[m] for m in members if m in self._replicas}
@@ -253,16 +255,16 @@ class Records:
             return self._places.get(peer.identity, peer.address)
         return peer.address
 
-    def look_for_replicas(self) -> None:
+    def discover_replicas(self) -> None:
         """Learn where each replica of the ring is. Each incarnation of a node is asked once."""
-        self.replicas_of(tuple(self._everybody()))
+        self.find_replicas(tuple(self._ring_members()))
 
     def forget_replicas(self) -> None:
         """Ask nodes for their replicas again, since known ones may be gone."""
         with self._lock:
             self._replicas.clear()
 
-    def sights(self, replicas: Sequence[Replica]) -> dict[Replica, Replica | None]:
+    def probe_replicas(self, replicas: Sequence[Replica]) -> dict[Replica, Replica | None]:
         """Ask at the last address of each replica which replica is there now. The value is None if
         the node there has none.
 
@@ -311,7 +313,7 @@ class Records:
             if wait.attempt == LOOK_UP_AT and left_s() > 0:
                 self._look_up(record)
             most_s = min(BACK_OFF_S * 2.0**wait.attempt, BACK_OFF_S_MAX)
-            self._closing.wait(max(0.0, min(self._dice.uniform(0, most_s), left_s())))
+            self._closing.wait(max(0.0, min(self._rng.uniform(0, most_s), left_s())))
             return {}
 
         return perform(procedure, execute, self._lock)
@@ -319,7 +321,7 @@ class Records:
     def _look_up(self, record: Record) -> None:
         """Also ask the replicas at the record's place on the ring: the known ones are silent."""
         try:
-            self.look_for_replicas()
+            self.discover_replicas()
             nearby = self.choose_members(identifier_of(names.job_of(record.name)))
         except ClusterError as error:
             log.info("record %s could not be searched for on the ring: %s", record.name, error)

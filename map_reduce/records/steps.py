@@ -52,7 +52,7 @@ class ForgetRecord(NamedTuple):
     record: Record
 
 
-class FindSilent(NamedTuple):
+class FindSilentMembers(NamedTuple):
     """Find the addresses of the record's members that do not answer now."""
 
     record: Record
@@ -71,28 +71,28 @@ class FindReplicas(NamedTuple):
     members: tuple[Member, ...]
 
 
-class SeeReplicas(NamedTuple):
+class ProbeReplicas(NamedTuple):
     """Ask at the address of each replica which replica is there now. The result is a dictionary,
     with None if the node there has none. Replicas that do not answer are left out."""
 
     replicas: Sequence[Replica]
 
 
-RecordWish = (
+RecordEffect = (
     ReadRecord
     | ChangeRecord
     | MoveRecord
     | ForgetRecord
-    | FindSilent
+    | FindSilentMembers
     | FindOwners
     | FindReplicas
-    | SeeReplicas
+    | ProbeReplicas
     | Sleep
 )
-RecordSteps = Generator[RecordWish, Any, T]
+RecordSteps = Generator[RecordEffect, Any, T]
 
 
-def grant(records: Records, effect: RecordWish) -> Any:
+def execute_record_effect(records: Records, effect: RecordEffect) -> Any:
     """Execute the effect in this thread, and return its result."""
     match effect:
         case ChangeRecord(record, change, within_s):
@@ -103,14 +103,14 @@ def grant(records: Records, effect: RecordWish) -> Any:
             return records.reconfigure(record, members, within_s=within_s)
         case ForgetRecord(record):
             return records.forget(record)
-        case FindSilent(record):
+        case FindSilentMembers(record):
             return records.silent(record)
         case FindOwners(place):
             return records.locate(place)
         case FindReplicas(nodes):
-            return records.replicas_of(nodes)
-        case SeeReplicas(replicas):
-            return records.sights(replicas)
+            return records.find_replicas(nodes)
+        case ProbeReplicas(replicas):
+            return records.probe_replicas(replicas)
         case Sleep(seconds, until):
             assert until is not None, "a node must be able to end every pause when it stops"
             return until.wait(seconds)

@@ -15,7 +15,7 @@ from map_reduce.records.paxos import Held
 
 TOMBSTONE_KEPT_S = 24 * 3600.0
 
-LOOK_S = 6 * 3600.0
+DELETION_CHECK_S = 6 * 3600.0
 """How often a node asks whether a record that it holds was deleted in its absence."""
 
 NAMES_KEPT_S = 30 * 24 * 3600
@@ -24,7 +24,7 @@ NAMES_MAX = 100_000
 """Buried names remembered: about 10 MB."""
 
 
-class Burials:
+class TombstoneChecks:
     """Decides when this node checks whether a record was deleted.
 
     Args:
@@ -44,12 +44,12 @@ class Burials:
         now_s, deleted = self._now_s(), held.state.deleted
         noted = self._due_s.get(held.name)
         if noted is None or noted[0] != deleted:
-            wait_s = TOMBSTONE_KEPT_S if deleted else LOOK_S * self._draw()
+            wait_s = TOMBSTONE_KEPT_S if deleted else DELETION_CHECK_S * self._draw()
             self._due_s[held.name] = deleted, now_s + wait_s
             return False
         if now_s < noted[1]:
             return False
-        self._due_s[held.name] = deleted, now_s + LOOK_S * (0.5 + self._draw())
+        self._due_s[held.name] = deleted, now_s + DELETION_CHECK_S * (0.5 + self._draw())
         return True
 
     def keep(self, names: Iterable[str]) -> None:
@@ -58,7 +58,9 @@ class Burials:
             del self._due_s[name]
 
 
-def forgettable(entries: Iterable[Held], now_s: int, names_max: int = NAMES_MAX) -> list[str]:
+def find_expired_names(
+    entries: Iterable[Held], now_s: int, names_max: int = NAMES_MAX
+) -> list[str]:
     """The buried names that need not be remembered any longer.
 
     ``now_s``: seconds since 1970, because names outlive restarts.

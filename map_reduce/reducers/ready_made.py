@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
-from map_reduce.util.ordering import PLAIN, IncomparableError, by_rank, in_order, is_nan, is_nothing
+from map_reduce.util.ordering import (
+    PLAIN,
+    IncomparableError,
+    call_with_sort_key,
+    in_order,
+    is_missing,
+    is_nan,
+)
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -312,7 +319,7 @@ class _Extreme(Reducer):
         kinds = set(map(type, values))
         if len(kinds) > 1 or not kinds <= PLAIN:
             for value in dict(zip(map(type, values), values, strict=True)).values():
-                if is_nothing(value):
+                if is_missing(value):
                     raise self.wrong(key, value, "cannot be ordered; let map leave it out")
             for value in values:
                 if is_nan(value):
@@ -337,7 +344,7 @@ class _Min(_Extreme):
     """
 
     def _choose(self, values: list[Any]) -> Any:
-        return by_rank(lambda ranked: min(values, key=ranked), values)
+        return call_with_sort_key(lambda ranked: min(values, key=ranked), values)
 
 
 class _Max(_Extreme):
@@ -348,7 +355,7 @@ class _Max(_Extreme):
     """
 
     def _choose(self, values: list[Any]) -> Any:
-        return by_rank(lambda ranked: max(values, key=ranked), values)
+        return call_with_sort_key(lambda ranked: max(values, key=ranked), values)
 
 
 class _Top(Reducer):
@@ -380,7 +387,7 @@ class _Top(Reducer):
             flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
         ranks = flat if self.key is None else list(map(self.key, flat))
         for value, rank in zip(flat, ranks, strict=True):
-            if is_nothing(rank) or is_nan(rank):
+            if is_missing(rank) or is_nan(rank):
                 raise self.wrong(key, value, f"is ranked by {rank!r}, which cannot be ranked")
         try:
             return in_order(flat, self.key, descending=self.name == "top")[: self.k]

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Neighbours, Place
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.invariants import RingStates, ring_of
+from map_reduce.ring.invariants import RingStates, index_by_member
 from map_reduce.transport import Ask, Procedure
 
 ASKS_MAX = 10_000
@@ -25,7 +25,7 @@ MEMBER = "member"
 """The value of ``Place.standing`` for a node that is in the ring."""
 
 
-class Silent(NamedTuple):
+class SilentMember(NamedTuple):
     """A member that others point at, and that did not answer as this incarnation."""
 
     member: Member
@@ -41,11 +41,11 @@ class Census(NamedTuple):
     """
 
     places: tuple[Place, ...]
-    silent: tuple[Silent, ...]
+    silent: tuple[SilentMember, ...]
 
     def ring(self) -> RingStates:
         """The members' states, for the invariants. Members that did not answer count as dead."""
-        return ring_of(
+        return index_by_member(
             [
                 Neighbours(place.member, place.predecessor, place.successors)
                 for place in self.places
@@ -90,11 +90,11 @@ def _list_neighbours(place: Place) -> tuple[Member, ...]:
     return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
 
 
-def _find_silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[Silent, ...]:
+def _find_silent(places: Sequence[Place], failures: dict[Address, str]) -> tuple[SilentMember, ...]:
     answered = {place.member for place in places}
     named = dict.fromkeys(member for place in places for member in _list_neighbours(place))
     return tuple(
-        Silent(member, failures.get(member.address, "it has been restarted since"))
+        SilentMember(member, failures.get(member.address, "it has been restarted since"))
         for member in sorted(named, key=lambda member: member.identifier)
         if member not in answered
     )

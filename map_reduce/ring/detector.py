@@ -80,7 +80,7 @@ class _Suspicion(msgspec.Struct):
     dead: bool = False
 
 
-class Detector:
+class FailureDetector:
     """Detects failed members from the outcomes of ordinary requests and the reports of others.
 
     Args:
@@ -149,7 +149,7 @@ class Detector:
             and silent_s >= self.patience_s(member)
         )
 
-    def heard(self, member: Member) -> None:
+    def note_alive(self, member: Member) -> None:
         """Note a reply or a request of this incarnation."""
         now_s = self._note_own_activity()
         if self._suspicions:
@@ -175,7 +175,7 @@ class Detector:
         """Note that the member said that it leaves, or that it is in no ring. Final."""
         self._mark_ended(member.address, member.incarnation)
 
-    def told(self, witness: Member, account: Account) -> None:
+    def note_account(self, witness: Member, account: Account) -> None:
         """Note what another member reports about a member."""
         self._abstaining.pop(witness, None)
         member = account.member
@@ -192,7 +192,7 @@ class Detector:
         else:
             suspicion.confirmed.pop(witness.address, None)
 
-    def abstains(self, witness: Member) -> None:
+    def note_abstention(self, witness: Member) -> None:
         """A member that was asked about a suspect is in no ring itself, and cannot tell."""
         _evict_oldest(self._abstaining)
         self._abstaining[witness] = None
@@ -202,7 +202,7 @@ class Detector:
         if member in self._suspicions:
             self._suspicions[member] = _Suspicion(self._now_s())
 
-    def missed(self) -> None:
+    def note_own_fault(self) -> None:
         """A member did not answer about a suspect, or this member was called dead."""
         self._lower_health()
 
@@ -227,7 +227,7 @@ class Detector:
         suspicion = self._suspicions.get(member)
         return None if suspicion is None else suspicion.since_s
 
-    def doubted(self) -> tuple[Member, ...]:
+    def list_suspects(self) -> tuple[Member, ...]:
         """The members that are suspected but not dead, the longest suspected first."""
         return tuple(member for member, suspicion in self._suspicions.items() if not suspicion.dead)
 

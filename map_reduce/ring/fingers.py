@@ -13,7 +13,7 @@ from __future__ import annotations
 from map_reduce.messages.identifiers import RING_BITS, RING_SIZE, Identifier, Member, distance
 
 
-class Fingers:
+class FingerTable:
     """The distinct fingers of one member, and the start to look up next."""
 
     def __init__(self, me: Member) -> None:

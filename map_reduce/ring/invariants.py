@@ -18,7 +18,7 @@ R7  A ring is created once.
 
 With a perfect failure detector, R1 to R7 hold after every step. With a real one, which is wrong at
 times, R1 to R5 hold *eventually*: once faults stop and all verdicts are true, the ring becomes
-ideal (:func:`flaws`) within a bounded number of rounds.
+ideal (:func:`compare_with_ideal`) within a bounded number of rounds.
 
 R6 and R7 are about steps, not states: the simulator's judge checks them.
 """
@@ -36,7 +36,7 @@ RingStates = Mapping[Member, Neighbours]
 """What each live and joined member knows of its place."""
 
 
-def ring_of(states: Collection[Neighbours]) -> RingStates:
+def index_by_member(states: Collection[Neighbours]) -> RingStates:
     return {state.member: state for state in states}
 
 
@@ -65,7 +65,7 @@ def disordered_lists(ring: RingStates) -> list[str]:
     return violations
 
 
-def rings(ring: RingStates) -> list[list[Member]]:
+def find_cycles(ring: RingStates) -> list[list[Member]]:
     """Every cycle of best successors."""
     cycles: list[list[Member]] = []
     seen: dict[Member, int] = {}
@@ -85,7 +85,7 @@ def not_one_ring(ring: RingStates) -> list[str]:
     """Check R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
     if not ring:
         return []
-    cycles = rings(ring)
+    cycles = find_cycles(ring)
     if len(cycles) != 1:
         return [
             f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_format_members, cycles))
@@ -137,12 +137,12 @@ def principals(
     )
 
 
-def broken(ring: RingStates) -> list[str]:
+def find_violations(ring: RingStates) -> list[str]:
     """The violations of R1 to R4 in a state."""
     return without_live_successor(ring) + disordered_lists(ring) + not_one_ring(ring)
 
 
-def flaws(ring: RingStates, successors_max: int) -> list[str]:
+def compare_with_ideal(ring: RingStates, successors_max: int) -> list[str]:
     """List every difference from the ideal ring, in which all lists and predecessors are right."""
     clockwise = sorted(ring, key=lambda m: m.identifier)
     length = min(successors_max, len(clockwise) - 1)
@@ -160,7 +160,7 @@ def flaws(ring: RingStates, successors_max: int) -> list[str]:
 
 
 def is_ideal(ring: RingStates, successors_max: int) -> bool:
-    return not flaws(ring, successors_max)
+    return not compare_with_ideal(ring, successors_max)
 
 
 def best_successor(ring: RingStates, state: Neighbours) -> Member | None:

@@ -28,14 +28,14 @@ BUSY_MAX = 20
 """How often one member may answer "busy" before the joiner gives up for now."""
 
 
-class Gap(NamedTuple):
+class JoinPosition(NamedTuple):
     """The place of a joiner: between this member and its first successor."""
 
     predecessor: Member
     successors: tuple[Member, ...]  # as the predecessor has them; (predecessor,) if it is alone
 
 
-def find_place(me: Member, seeds: Sequence[Address]) -> Procedure[Gap]:
+def find_join_position(me: Member, seeds: Sequence[Address]) -> Procedure[JoinPosition]:
     """The member before ``me``, and its successors.
 
     Raises:
@@ -55,7 +55,7 @@ def find_place(me: Member, seeds: Sequence[Address]) -> Procedure[Gap]:
         successors = tuple(s for s in at.successors if s.address != me.address)
         head = successors[0] if successors else at.member
         if between(at.member.identifier, me.identifier, head.identifier):
-            return Gap(at.member, successors or (at.member,))
+            return JoinPosition(at.member, successors or (at.member,))
         at = yield from _ask_neighbours(head)
     raise Refused(
         f"{me} found no place in the ring within {STEPS_MAX} steps, last at {at.member}; "

@@ -98,11 +98,11 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 from map_reduce.ring.acquaintances import Acquaintances
-from map_reduce.ring.detector import Detector
-from map_reduce.ring.fingers import Fingers
-from map_reduce.ring.join import find_place
+from map_reduce.ring.detector import FailureDetector
+from map_reduce.ring.fingers import FingerTable
+from map_reduce.ring.join import find_join_position
 from map_reduce.ring.lookup import lookup
-from map_reduce.ring.successors import goes_round, truncated
+from map_reduce.ring.successors import covers_whole_ring, truncate_successors
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.transport import Ask, Procedure, T, translated
 
@@ -150,7 +150,7 @@ first looks follow one another quickly."""
 REUNITE_GROWTH = 1.5
 
 
-class Standing(Enum):
+class MemberStatus(Enum):
     """The stage of life of an incarnation."""
 
     OUTSIDE = "outside"
@@ -174,18 +174,18 @@ class RingState:
         silence_s: float = SILENT_AFTER_S,
         pause_s_max: float = PAUSE_S_MIN,
         view_max: int = MEMBERS_MAX,
-        detector: Detector | None = None,
+        detector: FailureDetector | None = None,
     ) -> None:
         self.me = me
         self._now_s = now_s
-        self.standing = Standing.OUTSIDE
+        self.standing = MemberStatus.OUTSIDE
         self.predecessor: Member | None = None
         self.successors: tuple[Member, ...] = ()
         self.cut_off = False
         self._whole_ring: tuple[Member, ...] = ()  # the other members, if the last list named all
-        self.fingers = Fingers(me)
+        self.fingers = FingerTable(me)
         self.acquaintances = Acquaintances(me, view_max)
-        self.detector = detector or Detector(
+        self.detector = detector or FailureDetector(
             now_s,
             dead_after_s=dead_after_s,
             silence_s=silence_s,
@@ -202,7 +202,7 @@ class RingState:
     @property
     def joined(self) -> bool:
         """Whether this member is in the ring, or was until it was cut off."""
-        return self.standing is Standing.MEMBER
+        return self.standing is MemberStatus.MEMBER
 
     @property
     def serves(self) -> bool:
@@ -260,9 +260,9 @@ class RingState:
         """Note a request or reply of any kind from this incarnation of the member."""
         if member == self.me:
             return  # this member's own answers say nothing about others
-        self.detector.heard(member)
+        self.detector.note_alive(member)
         if self.acquaintances.members.is_gone(member) and not self.detector.ended(member):
-            self.acquaintances.members.heard(member, self._now_s())
+            self.acquaintances.members.note_alive(member, self._now_s())
 
     def failed(self, member: Member, error: Exception | None = None) -> None:
         self._failed_this_round.add(member)
@@ -295,7 +295,7 @@ class RingState:
             believed, self._now_s(), self.detector.heard_s, news=news
         ):
             if member == self.me:
-                self.detector.missed()
+                self.detector.note_own_fault()
             else:
                 self.detector.refuted(member)
 
@@ -345,7 +345,7 @@ class RingState:
     def _refusal(self) -> No | None:
         """The reason why this member does not serve, or None if it does."""
         if not self.joined:
-            ever = "yet" if self.standing is Standing.OUTSIDE else "any more"
+            ever = "yet" if self.standing is MemberStatus.OUTSIDE else "any more"
             return No(f"{self.me} is not in the ring {ever}")
         return No(self.why_cut_off) if self.cut_off else None
 
@@ -450,7 +450,7 @@ class RingState:
         self.acquaintances.learn(self.detector.living(members))
 
 
-class InTouch(RingState):
+class PeerMaintenance(RingState):
     """Adds the requests that detect failures: pings, gossip, and inquiries about suspects."""
 
     _suspect_rotation = 0
@@ -494,7 +494,9 @@ class InTouch(RingState):
 
     def _inquire(self) -> Procedure[None]:
         """Ask the witnesses of each suspect, with one message for all suspects of one witness."""
-        suspects = [member for member in self.detector.doubted() if not self.believed_dead(member)]
+        suspects = [
+            member for member in self.detector.list_suspects() if not self.believed_dead(member)
+        ]
         if not suspects:
             return
         self._suspect_rotation += 1
@@ -511,9 +513,9 @@ class InTouch(RingState):
             reply = yield from self._ask(witness, HeardOf(tuple(questions[witness])))
             if isinstance(reply, Accounts):
                 for account in reply.accounts:
-                    self.detector.told(witness, account)
+                    self.detector.note_account(witness, account)
                 if len(reply.accounts) < len(questions[witness]):
-                    self.detector.abstains(witness)
+                    self.detector.note_abstention(witness)
 
     def _witnesses(self, suspect: Member) -> list[Member]:
         """The nearest members behind the suspect that are not suspected themselves."""
@@ -544,7 +546,7 @@ class InTouch(RingState):
         except ClusterError as error:
             self.failed(peer, error)
             if isinstance(message, HeardOf) and not isinstance(error, NotListening):
-                self.detector.missed()  # a healthy member is silent: is this one cut off?
+                self.detector.note_own_fault()  # a healthy member is silent: is this one cut off?
             return None
         answered = reply.member if isinstance(reply, _NAMES_ITSELF) else peer
         self.heard_from(answered)
@@ -578,7 +580,7 @@ class InTouch(RingState):
         return reply is not None
 
 
-class RingMember(InTouch):
+class RingMember(PeerMaintenance):
     """The state of one member, its answers, and the steps that keep it in its place.
 
     Not thread-safe: the caller holds one lock around each step of a procedure, each :meth:`handle`
@@ -610,7 +612,7 @@ class RingMember(InTouch):
     def _enter(self, predecessor: Member, successors: tuple[Member, ...]) -> None:
         self.predecessor = predecessor
         self.successors = successors
-        self.standing = Standing.MEMBER
+        self.standing = MemberStatus.MEMBER
         self.cut_off = False
 
     def join(self, seeds: Sequence[Address]) -> Procedure[None]:
@@ -621,7 +623,7 @@ class RingMember(InTouch):
             Refused: the ring is busy or changing at that place; trying again can help.
         """
         self.acquaintances.remember_seeds(seeds)
-        place = yield from find_place(self.me, seeds)
+        place = yield from find_join_position(self.me, seeds)
         head, *rest = place.successors
         self.heard_from(place.predecessor)
         self._enter(place.predecessor, self._list_from(head, rest))
@@ -633,7 +635,7 @@ class RingMember(InTouch):
         if not self.joined:
             return
         leaving = Leaving(self.me, self.predecessor, self.successors)
-        self.standing = Standing.LEFT
+        self.standing = MemberStatus.LEFT
         sides = [self.predecessor, *self.successors[:1]]
         for peer in dict.fromkeys(side for side in sides if side not in (None, self.me)):
             assert peer is not None
@@ -710,11 +712,11 @@ class RingMember(InTouch):
         """Set the successor list to the member that answered, then its own list."""
         self.successors = self._list_from(view.member, view.successors)
         self.cut_off = False
-        whole = goes_round(self.me, view.member, view.successors)
+        whole = covers_whole_ring(self.me, view.member, view.successors)
         self._whole_ring = self.successors if whole else ()
 
     def _list_from(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
-        return truncated(self.me, head, rest, self._successors_max)
+        return truncate_successors(self.me, head, rest, self._successors_max)
 
     def _candidate(self) -> Member | None:
         """The nearest known member before the successor (candidate injection)."""

@@ -32,7 +32,7 @@ CHOICES = 4
 1.5 times its share with two, 1.2 with four, 1.1 with eight, and 5 with one."""
 
 
-class Placement:
+class BlockPlacement:
     """Chooses names for blocks and counts the load of each owner.
 
     Args:

@@ -27,7 +27,7 @@ JOIN_S_MAX = 10.0
 JOIN_RETRY_S = 0.3
 
 
-class Ring:
+class RingService:
     """Runs one RingMember.
 
     Args:

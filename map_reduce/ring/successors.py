@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from map_reduce.messages.identifiers import Member, between
 
 
-def truncated(
+def truncate_successors(
     owner: Member, head: Member, rest: Iterable[Member], length_max: int
 ) -> tuple[Member, ...]:
     """``head``, then the part of ``rest`` that is in order and does not reach ``owner``.
@@ -39,7 +39,7 @@ def truncated(
     return tuple(chain)
 
 
-def goes_round(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
+def covers_whole_ring(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
     """Whether ``head`` and ``rest`` lead back to the owner in order, and so name the whole ring."""
     last = head.identifier
     for member in rest:

@@ -180,7 +180,7 @@ class MembershipView:
         member, version = forgotten
         return rank < (member.incarnation, version, False)
 
-    def heard(self, member: Member, now_s: float) -> None:
+    def note_alive(self, member: Member, now_s: float) -> None:
         """The member sent a message: refute what is said about an earlier silence."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
@@ -232,7 +232,7 @@ class MembershipView:
                 self._add_news(address)
         return refuted
 
-    def tell_nothing(self) -> None:
+    def clear_news(self) -> None:
         """Forget all news: other members know everything already."""
         self._news.clear()
 

@@ -20,15 +20,15 @@ from collections.abc import Callable, Iterable, Sequence
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.hostnames import SEEDS_AT_A_TIME
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 TURN_S = 3.0
 RETRY_S = 0.3
 
 
-def in_turn(addresses: Iterable[Address]) -> list[Address]:
+def sort_addresses(addresses: Iterable[Address]) -> list[Address]:
     """Sort addresses by number, so that 10.0.0.10 comes after 10.0.0.9; names come last."""
 
     def key(address: Address) -> tuple[int, int, str, int]:
@@ -41,7 +41,7 @@ def in_turn(addresses: Iterable[Address]) -> list[Address]:
     return sorted(set(addresses), key=key)
 
 
-def join_or_found(
+def join_or_create(
     me: Address,
     seeds: Sequence[Address],
     join: Callable[[Sequence[Address]], None],
@@ -58,7 +58,7 @@ def join_or_found(
     Raises:
         ConfigError: ``join`` found a ring whose settings differ from this node's.
     """
-    order = in_turn([me, *seeds])
+    order = sort_addresses([me, *seeds])
     others = [address for address in order if address != me]
     until_s = now_s() + order.index(me) * TURN_S
     logged = set()

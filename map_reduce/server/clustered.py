@@ -12,27 +12,27 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.ended_jobs import DiskEndedJobs
-from map_reduce.blocks.repair import Repair, RepairPace
+from map_reduce.blocks.repair import BlockRepair, RepairPace
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.jobs.master.directory import Directory
+from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.records.repair import RecordCare
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.repair import RecordRepair
+from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.records.steps import grant
+from map_reduce.records.steps import execute_record_effect
 from map_reduce.ring.member import RingMember
-from map_reduce.ring.service import Ring
+from map_reduce.ring.service import RingService
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.health import NodeHealth
-from map_reduce.server.node_count import Headcount
+from map_reduce.server.node_count import NodeCounter
 from map_reduce.transport import Clock
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import Loop
+from map_reduce.transport.threads import PeriodicThread
 
 SETTLE_ROUNDS = 3
 """Rounds of ring maintenance with the same neighbours before blocks move."""
@@ -41,7 +41,7 @@ FROZEN_S = 1.0
 """How long a missing node has to answer."""
 
 
-def ring_of(peers: Peers, clock: Clock, cluster: ClusterConfig) -> Ring:
+def build_ring(peers: Peers, clock: Clock, cluster: ClusterConfig) -> RingService:
     """Make a node's member of the ring, which has joined no ring yet."""
     member = RingMember(
         peers.member,
@@ -51,7 +51,7 @@ def ring_of(peers: Peers, clock: Clock, cluster: ClusterConfig) -> Ring:
         silence_s=cluster.silent_after_s,
         pause_s_max=pause_s_max(cluster.stabilize_interval_s, cluster.request_timeout_s),
     )
-    return Ring(member, peers, clock, interval_s=cluster.stabilize_interval_s)
+    return RingService(member, peers, clock, interval_s=cluster.stabilize_interval_s)
 
 
 def is_frozen(peers: Peers, address: Address) -> bool:
@@ -65,19 +65,19 @@ def is_frozen(peers: Peers, address: Address) -> bool:
     return False
 
 
-class Neighbourhood:
+class ClusterServices:
     """Builds block repair, record repair and health checks for a node that has neighbours. The
     constructor starts no thread.
 
     Args:
-        end_job, changed: see :class:`~map_reduce.blocks.repair.Repair`.
+        end_job, changed: see :class:`~map_reduce.blocks.repair.BlockRepair`.
         expires_at_s, loops: see :class:`~map_reduce.server.health.NodeHealth`.
         alone: whether no other node can ever join.
     """
 
     def __init__(
         self,
-        ring: Ring,
+        ring: RingService,
         peers: Peers,
         clock: Clock,
         cluster: ClusterConfig,
@@ -86,17 +86,17 @@ class Neighbourhood:
         store: BlockStore,
         end_job: Callable[[str, bool], object],
         changed: Callable[[str], None],
-        room: DiskRoom,
-        own: OwnReplica,
+        room: DiskSpaceMonitor,
+        own: LocalReplica,
         records: Records,
-        directory: Directory,
+        directory: NodeDirectory,
         expires_at_s: Callable[[], float | None],
-        loops: Sequence[Loop],
+        loops: Sequence[PeriodicThread],
         alone: bool,
     ) -> None:
         self.ring = ring
         self._handover_s_max = config.handover_s_max
-        self.repair = Repair(
+        self.repair = BlockRepair(
             peers=peers,
             view=ring.view,
             store=store,
@@ -114,38 +114,40 @@ class Neighbourhood:
             changed=changed,
             room=None if alone else room,  # a script's own node cannot send its input elsewhere
         )
-        self.headcount = Headcount(
-            ring.has_left, config.data_folder, records.identities_of, lambda: peers.cluster_id
+        self.node_counter = NodeCounter(
+            ring.has_left, config.data_folder, records.find_identities, lambda: peers.cluster_id
         )
-        records.last_places = self.headcount.places()
+        records.last_addresses = self.node_counter.places()
         self.health = NodeHealth(
             own=own,
             repair=self.repair,
             room=room,
-            headcount=self.headcount,
+            node_counter=self.node_counter,
             why_cut_off=ring.why_cut_off,
             expires_at_s=expires_at_s,
             now_s=clock.now_s,
             loops=loops,
             is_frozen=partial(is_frozen, peers),
         )
-        self.record_care = RecordCare(
-            carry_out=partial(grant, records),
+        self.record_repair = RecordRepair(
+            carry_out=partial(execute_record_effect, records),
             own=own,
             ring=lambda: [node.member for node in directory.nodes],
             clock=clock,
             members_max=cluster.replicas,
             gone_after_s=config.record_move_after_s,
             buried_max=config.deleted_jobs_max,
-            dice=random.Random(),
+            rng=random.Random(),
             place_of=records.place_of,
         )
 
     def start_repair(self, closers: ExitStack) -> None:
         """Start the threads that repair blocks and records, and add their ends to ``closers``."""
-        blocks, records = self.repair, self.record_care
-        block_loop = Loop("map-reduce-repair", (blocks.step, self.ring.pause_s))
-        record_loop = Loop("map-reduce-record-care", (records.step, lambda: records.interval_s))
+        blocks, records = self.repair, self.record_repair
+        block_loop = PeriodicThread("map-reduce-repair", (blocks.step, self.ring.pause_s))
+        record_loop = PeriodicThread(
+            "map-reduce-record-care", (records.step, lambda: records.interval_s)
+        )
         block_loop.start()
         record_loop.start()
         # Run in reverse: records are moved, blocks are handed over, and then the node leaves the

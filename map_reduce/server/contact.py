@@ -17,7 +17,7 @@ CONNECT_RETRY_S = 0.2
 """Pause before the next try: a node with too many connections closes new ones at once."""
 
 
-def first_answer(
+def contact_cluster(
     peers: Peers,
     addresses: Sequence[Address],
     *,

@@ -45,7 +45,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     source: str = ""
 
 
-class Found(msgspec.Struct, frozen=True):
+class ClusterLocation(msgspec.Struct, frozen=True):
     """Addresses of a cluster, and where they come from."""
 
     addresses: tuple[Address, ...]
@@ -129,7 +129,9 @@ def remove_cluster_file(path: Path, cluster_id: str) -> None:
         path.unlink(missing_ok=True)
 
 
-def find_cluster(address: str | None, environ: Mapping[str, str] = os.environ) -> Found | None:
+def find_cluster(
+    address: str | None, environ: Mapping[str, str] = os.environ
+) -> ClusterLocation | None:
     """Return where to look: ``address``, else the environment, else the cluster file, else None.
 
     For an address that is also in the cluster file, the credentials named there are used.
@@ -139,16 +141,16 @@ def find_cluster(address: str | None, environ: Mapping[str, str] = os.environ) -
     """
     if address is not None:
         return _with_credentials(
-            Found((Address.parse(address),), "the address given", True), environ
+            ClusterLocation((Address.parse(address),), "the address given", True), environ
         )
     if configured := environ.get(ADDRESS_VARIABLE):
         addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))
         where = f"the environment variable {ADDRESS_VARIABLE}"
-        return _with_credentials(Found(addresses, where, True), environ)
+        return _with_credentials(ClusterLocation(addresses, where, True), environ)
     return _from_cluster_file(environ)
 
 
-def _with_credentials(location: Found, environ: Mapping[str, str]) -> Found:
+def _with_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
     """Add the credentials from the cluster file if that has one of the addresses."""
     if CERTS_VARIABLE not in environ:
         with contextlib.suppress(ConfigError):  # it is not needed
@@ -171,7 +173,7 @@ def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
     return None
 
 
-def _from_cluster_file(environ: Mapping[str, str]) -> Found | None:
+def _from_cluster_file(environ: Mapping[str, str]) -> ClusterLocation | None:
     path = cluster_file_path(environ)
     content = read_cluster_file(path)
     if content is None or not content.addresses:
@@ -179,4 +181,4 @@ def _from_cluster_file(environ: Mapping[str, str]) -> Found | None:
     addresses = tuple(Address.parse(part) for part in content.addresses)
     token_file = Path(content.token_file) if content.token_file else None
     certs_folder = Path(content.certs_folder) if content.certs_folder else None
-    return Found(addresses, f"the cluster file {path}", False, token_file, certs_folder)
+    return ClusterLocation(addresses, f"the cluster file {path}", False, token_file, certs_folder)

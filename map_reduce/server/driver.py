@@ -8,31 +8,31 @@ from typing import Any, TypeVar
 
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.jobs.steps import (
-    Crew,
+    AcquireLock,
     FetchBlock,
     PutFile,
+    StepEffect,
     Steps,
     StoreBlock,
-    TakeTurn,
-    Wish,
+    ThreadGroup,
 )
-from map_reduce.records.parallel import Parallel
+from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.service import Records
-from map_reduce.records.steps import grant
+from map_reduce.records.steps import execute_record_effect
 from map_reduce.transport.effects import Ask, AskAll
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import Threads
+from map_reduce.transport.threads import DaemonThreadPool
 
 T = TypeVar("T")
 
 THREADS_MAX = {
-    Crew.MASTERS: 1000,
-    Crew.EVENTS: 8,
-    Crew.SENDERS: 8,
-    Crew.WRITERS: 16,
-    Crew.FETCHERS: 8,
-    Crew.KEEPERS: 8,
-    Crew.CHECKERS: 2,
+    ThreadGroup.MASTERS: 1000,
+    ThreadGroup.EVENTS: 8,
+    ThreadGroup.SENDERS: 8,
+    ThreadGroup.WRITERS: 16,
+    ThreadGroup.FETCHERS: 8,
+    ThreadGroup.STORERS: 8,
+    ThreadGroup.CHECKERS: 2,
 }
 """Threads of each group. A master whose record cannot be reached keeps its thread until it can."""
 
@@ -49,18 +49,18 @@ class ThreadDriver:
         peers: Peers,
         records: Records,
         blocks: RingBlocks,
-        parallel: Parallel | None = None,
+        parallel: ParallelRequester | None = None,
     ) -> None:
         self._peers = peers
         self._records = records
         self._blocks = blocks
         self._parallel = parallel
         self._groups = {
-            group: Threads(f"map-reduce-{group.value}", threads_max=threads_max)
+            group: DaemonThreadPool(f"map-reduce-{group.value}", threads_max=threads_max)
             for group, threads_max in THREADS_MAX.items()
         }
 
-    def start(self, group: Crew, steps: Steps[None]) -> None:
+    def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
         """Run steps soon, in a thread of the group. After :meth:`close` they are dropped."""
         self._groups[group].run(partial(self.finish, steps))
 
@@ -68,9 +68,9 @@ class ThreadDriver:
         """Run steps in this thread. Raises what they raise."""
         return perform(steps, self._execute)
 
-    def _execute(self, effect: Wish) -> Any:
+    def _execute(self, effect: StepEffect) -> Any:
         match effect:
-            case TakeTurn(lock):
+            case AcquireLock(lock):
                 return lock.acquire()
             case FetchBlock(ref):
                 return self._blocks.get(ref)
@@ -85,7 +85,7 @@ class ThreadDriver:
                 assert timeout_s is not None, "masters say how long they wait"
                 return self._parallel.ask(messages, timeout_s, enough)
             case _:
-                return grant(self._records, effect)
+                return execute_record_effect(self._records, effect)
 
     def close(self) -> None:
         """Drop waiting steps, and return when the running ones have ended."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import BlockMissingError, MapReduceError
@@ -38,16 +38,16 @@ from map_reduce.messages.records import (
 from map_reduce.server.job_handlers import RequestTable
 
 if TYPE_CHECKING:  # a node imports only one of the two
-    from map_reduce.blocks.repair import Repair
-    from map_reduce.server.standalone import LoneRepair
+    from map_reduce.blocks.repair import BlockRepair
+    from map_reduce.server.standalone import StandaloneRepair
 
 
 DiskSteps = Generator[UseDisk, Any, Message]
 
 
-def answers_about_blocks(
+def block_handlers(
     store: BlockStore,
-    repair: Repair | LoneRepair,
+    repair: BlockRepair | StandaloneRepair,
     carry_out: Callable[[DiskSteps], Any],
     *,
     submit: Callable[[str, BlockRef], object],
@@ -94,7 +94,7 @@ def answers_about_blocks(
     }
 
 
-def answers_about_records(keep: Callable[[Any], Any], deletions: Deletions) -> RequestTable:
+def record_handlers(keep: Callable[[Any], Any], deletions: DeletedJobs) -> RequestTable:
     """Return the handlers for requests about records. ``keep`` is that of the replica."""
 
     def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:

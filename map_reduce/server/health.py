@@ -11,28 +11,28 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 
-from map_reduce.blocks.disk_space import DiskRoom
-from map_reduce.blocks.repair import Repair
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.repair import BlockRepair
 from map_reduce.messages import HealthProblem
 from map_reduce.messages.identifiers import Address
-from map_reduce.records.replica import OwnReplica
-from map_reduce.server.node_count import Headcount
+from map_reduce.records.replica import LocalReplica
+from map_reduce.server.node_count import NodeCounter
 from map_reduce.transport.roles import WARN_DAYS
-from map_reduce.transport.threads import Loop
+from map_reduce.transport.threads import PeriodicThread
 
 log = logging.getLogger(__name__)
 INTERVAL_S = 2.0
 
-TOLD_AFTER_S = 10.0
+LOG_AFTER_S = 10.0
 """A node that only restarts is back by then."""
 
-ASKED_MAX = 2
+PROBES_MAX = 2
 """Missing nodes that are asked in one step."""
 
 STUCK_AFTER_S = 60.0
 """A round of a loop takes seconds, even if the node is busy and others are silent."""
 
-TOLD_AGAIN_S = 24 * 3600.0
+LOG_AGAIN_S = 24 * 3600.0
 DAY_S = 86400.0
 
 ADVICE = {
@@ -52,7 +52,7 @@ class NodeHealth:
     """Checks a node for problems, and logs when they begin and end.
 
     Args:
-        why_cut_off: see :class:`~map_reduce.ring.service.Ring`.
+        why_cut_off: see :class:`~map_reduce.ring.service.RingService`.
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
         now_s: monotonic seconds.
         loops: the node's loops, none of which should stop.
@@ -62,20 +62,20 @@ class NodeHealth:
     def __init__(
         self,
         *,
-        own: OwnReplica,
-        repair: Repair,
-        room: DiskRoom,
-        headcount: Headcount,
+        own: LocalReplica,
+        repair: BlockRepair,
+        room: DiskSpaceMonitor,
+        node_counter: NodeCounter,
         why_cut_off: Callable[[], str],
         expires_at_s: Callable[[], float | None],
         now_s: Callable[[], float],
-        loops: Sequence[Loop] = (),
+        loops: Sequence[PeriodicThread] = (),
         is_frozen: Callable[[Address], bool] = lambda address: False,
     ) -> None:
         self._own = own
         self._repair = repair
         self._room = room
-        self._headcount = headcount
+        self._headcount = node_counter
         self._why_cut_off = why_cut_off
         self._expires_at_s = expires_at_s
         self._now_s = now_s
@@ -105,12 +105,12 @@ class NodeHealth:
             self._own.renew()
         self._probe_missing_nodes()
         now_s, problems = self._now_s(), self.problems()
-        if (ended := have_ended(self._expires_at_s())) and not self._have_ended:
+        if (ended := have_expired(self._expires_at_s())) and not self._have_ended:
             self._next_s.pop("certificates", None)  # only their coming end was logged
         self._have_ended = ended
         for problem in problems:
-            if now_s >= self._next_s.setdefault(problem.word, now_s + TOLD_AFTER_S):
-                self._next_s[problem.word] = now_s + TOLD_AGAIN_S
+            if now_s >= self._next_s.setdefault(problem.word, now_s + LOG_AFTER_S):
+                self._next_s[problem.word] = now_s + LOG_AGAIN_S
                 self._logged.add(problem.word)
                 advice = f". To do: {ADVICE[problem.word]}" if problem.word in ADVICE else ""
                 log.warning("problem with %s: %s%s", problem.word, problem.text, advice)
@@ -122,7 +122,7 @@ class NodeHealth:
 
     def _check_loops(self) -> str:
         for loop in self._loops:
-            if (for_s := loop.in_step_s) > STUCK_AFTER_S:
+            if (for_s := loop.step_elapsed_s) > STUCK_AFTER_S:
                 return f"the thread {loop.name} has been stuck for {for_s:.0f} s; restart this node"
         return ""
 
@@ -135,7 +135,7 @@ class NodeHealth:
         count = self._headcount.count()
         missing = [address for address in count.missing if address not in count.addresses]
         frozen = {*self._frozen}.intersection(missing)
-        for _ in missing[:ASKED_MAX]:
+        for _ in missing[:PROBES_MAX]:
             self._probe_index += 1
             address = missing[self._probe_index % len(missing)]
             (frozen.add if self._is_frozen(address) else frozen.discard)(address)
@@ -159,15 +159,15 @@ class NodeHealth:
         expires_at_s = self._expires_at_s()
         if expires_at_s is None or (days := (expires_at_s - time.time()) / DAY_S) >= WARN_DAYS:
             return ""
-        return f"the certificates {'end' if days >= 0 else 'ended'} {in_days(days)}"
+        return f"the certificates {'end' if days >= 0 else 'ended'} {format_days(days)}"
 
 
-def have_ended(expires_at_s: float | None) -> bool:
+def have_expired(expires_at_s: float | None) -> bool:
     """Whether certificates are no longer valid, so that nobody can talk to the node."""
     return expires_at_s is not None and expires_at_s <= time.time()
 
 
-def in_days(days: float) -> str:
+def format_days(days: float) -> str:
     """Return a time as text: ``in 3 days``, ``5 hours ago``."""
     amount, unit = (abs(days), "day") if abs(days) >= 1 else (abs(days) * 24, "hour")
     span = f"{amount:.0f} {unit}{'' if round(amount) == 1 else 's'}"

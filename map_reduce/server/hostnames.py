@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Sequence
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.resolver import Resolver, is_ip_address, is_own_address
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 NAME_S_MAX = 60.0
 """The name of a new container can take seconds to appear, and failed lookups are cached for 30
@@ -37,14 +37,14 @@ AUTO = "auto"
 Resolve = Callable[[str], Sequence[str]]
 
 
-def addresses_of(host: str) -> Sequence[str]:
+def resolve_host(host: str) -> Sequence[str]:
     """Return the addresses of a name, in a fixed order; an address returns itself. Raises
     OSError."""
     resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return sorted({str(sockaddr[0]) for *_, sockaddr in resolved})
 
 
-def own_addresses_of(host: str, resolve: Resolve = addresses_of) -> Sequence[str]:
+def resolve_own_host(host: str, resolve: Resolve = resolve_host) -> Sequence[str]:
     """Return those addresses of a name that this machine has; an address returns itself.
 
     After a pod has moved, name servers can still return its former address for a while.
@@ -59,7 +59,7 @@ def own_addresses_of(host: str, resolve: Resolve = addresses_of) -> Sequence[str
     return own
 
 
-def own_host(host: str, resolve: Resolve = addresses_of) -> str:
+def own_host(host: str, resolve: Resolve = resolve_host) -> str:
     """Return the host to listen on: ``host`` itself, or the address that ``auto`` stands for.
 
     Raises:
@@ -82,7 +82,7 @@ def own_host(host: str, resolve: Resolve = addresses_of) -> str:
 
 def await_name(
     hosts: Iterable[str],
-    resolve: Resolve = addresses_of,
+    resolve: Resolve = resolve_host,
     *,
     now_s: Callable[[], float] = time.monotonic,
     wait_s: Callable[[float], None] = time.sleep,
@@ -113,7 +113,7 @@ def await_name(
         wait_s(NAME_RETRY_S)
 
 
-def all_behind(seeds: Sequence[Address], resolve: Resolve = addresses_of) -> list[Address]:
+def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> list[Address]:
     """Return the seeds, with each name that has several addresses preceded by these addresses.
 
     A name that cannot be looked up stays as it is: the other seeds can be enough.
@@ -136,7 +136,7 @@ def _resolve_with_timeout(resolver: Resolver) -> Resolve:
     return lambda host: sorted(resolver.addresses(host, time.monotonic() + ANSWER_S_MAX))
 
 
-class NamedSeeds:
+class SeedResolver:
     """Looks up the names of seeds again from time to time.
 
     At the start a name can lack nodes, and a node that is behind the name itself reaches only
@@ -161,7 +161,7 @@ class NamedSeeds:
     def step(self) -> None:
         """Look up some of the names, and remember some nodes behind them."""
         names = random.sample(self.names, min(len(self.names), SEEDS_AT_A_TIME))
-        resolved = all_behind(names, self._resolve)
+        resolved = expand_seeds(names, self._resolve)
         self._remember(random.sample(resolved, min(len(resolved), SEEDS_AT_A_TIME)))
         self._pause_s = min(LOOK_UP_S_MAX, 2 * self._pause_s)
 

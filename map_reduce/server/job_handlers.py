@@ -9,13 +9,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.jobs.executor.executor import Attempts
-from map_reduce.jobs.master.master import job_of
-from map_reduce.jobs.master.registry import Masters
-from map_reduce.jobs.steps import (
-    Steps,
-    in_one,
-)
+from map_reduce.jobs.executor.executor import Executor
+from map_reduce.jobs.master.master import reported_job_id
+from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.steps import Steps, as_steps
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -42,7 +39,7 @@ uses the disk returns steps that do so in virtual time."""
 SIGNS_OF_LIFE_INTERVAL_S = 0.25
 
 
-class Round(NamedTuple):
+class PeriodicWork(NamedTuple):
     """Work that a node repeats for as long as it runs.
 
     Args:
@@ -53,19 +50,19 @@ class Round(NamedTuple):
     pause_s: Callable[[], float]
 
 
-class JobsHere(NamedTuple):
+class JobHandlers(NamedTuple):
     """The part of a node that deals with jobs: the masters of its own jobs, and its attempts at the
     tasks of any job."""
 
-    masters: Masters
-    attempts: Attempts
+    masters: MasterRegistry
+    attempts: Executor
 
     def answers(self) -> RequestTable:
         """Return the handler of each request about jobs."""
         masters, attempts = self.masters, self.attempts
 
         def receive(report: AttemptReport | AttemptsRunning) -> Answer:
-            return masters.of(job_of(report)).hear(report)
+            return masters.of(reported_job_id(report)).handle_report(report)
 
         return {
             SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
@@ -75,26 +72,26 @@ class JobsHere(NamedTuple):
             ReleaseJob: masters.release,
             ReportAttempts: lambda m: answer_each(m.reports, receive),
             AttemptsRunning: receive,
-            OrderAttempts: attempts.ordered,
+            OrderAttempts: attempts.handle_orders,
             WatchJobs: masters.watched,
             AdoptJob: attempts.adopt,
             CheckFunctions: attempts.check,
             GetCheck: lambda m: attempts.verdict(m.check_id),
         }
 
-    def rounds(self) -> Mapping[str, Round]:
+    def rounds(self) -> Mapping[str, PeriodicWork]:
         """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher
         return {
-            "signs": Round(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
-            "watch": Round(partial(in_one, watcher.step), lambda: watcher.pause_s),
-            "ticks": Round(partial(in_one, masters.tick), lambda: masters.tick_s),
+            "signs": PeriodicWork(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
+            "watch": PeriodicWork(partial(as_steps, watcher.step), lambda: watcher.pause_s),
+            "ticks": PeriodicWork(partial(as_steps, masters.tick), lambda: masters.tick_s),
         }
 
     def _housekeeping(self) -> Steps[None]:
-        yield from self.attempts.signs_of_life()
+        yield from self.attempts.send_heartbeats()
         self.masters.forget_expired()
-        self.masters.tell_of_ends()
+        self.masters.announce_ends()
 
     def end(self, job_id: str, blocks: bool) -> None:
         """Forget an ended job; with ``blocks``, its data is no longer needed either."""

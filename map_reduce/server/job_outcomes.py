@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history.entries import past_of_record
+from map_reduce.jobs.history.entries import entry_from_record
 from map_reduce.jobs.history.store import History
-from map_reduce.records.replica import OwnReplica
-from map_reduce.util.lazy import Log
+from map_reduce.records.replica import LocalReplica
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
-def record_unreported_end(history: History, own: OwnReplica, job_id: str) -> None:
+def record_unreported_end(history: History, own: LocalReplica, job_id: str) -> None:
     """Copy a job's end from its record to the history, before the record is deleted. The master can
     have died before it reported the end."""
     if history.knows(job_id):
         return
     try:
-        past = past_of_record(job_id, own.value_of(job_id))
+        past = entry_from_record(job_id, own.value_of(job_id))
     except MapReduceError as error:
         log.warning("the outcome of job %s is unknown: %s", job_id, error)
         return
@@ -25,9 +25,9 @@ def record_unreported_end(history: History, own: OwnReplica, job_id: str) -> Non
         history.note(past)
 
 
-def final_value(history: History, own: OwnReplica, job_id: str) -> bytes | None:
+def final_value(history: History, own: LocalReplica, job_id: str) -> bytes | None:
     """Return the value of an ended job's record, if this node has it. A majority has certainly
     accepted the value only if the history has the same end."""
     value = own.value_of(job_id)
-    past = past_of_record(job_id, value)
+    past = entry_from_record(job_id, value)
     return value if past is not None and history.has(past) else None

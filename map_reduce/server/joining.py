@@ -13,15 +13,15 @@ from map_reduce._version import PYTHON
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Refused
 from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.service import Ring
-from map_reduce.server.bootstrap import join_or_found
+from map_reduce.ring.service import RingService
+from map_reduce.server.bootstrap import join_or_create
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.contact import first_answer
+from map_reduce.server.contact import contact_cluster
 from map_reduce.server.node_count import LastRing
 from map_reduce.transport.peers import Peers
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 OTHERS_ASKED_MAX = 3
 """A node that returns asks this many nodes of its last ring, each for a second."""
@@ -39,7 +39,7 @@ class RingJoiner:
 
     def __init__(
         self,
-        ring: Ring,
+        ring: RingService,
         peers: Peers,
         cluster: ClusterConfig,
         config: NodeConfig,
@@ -63,7 +63,7 @@ class RingJoiner:
             ClusterError: no seed could be joined.
         """
         if found:
-            join_or_found(self._address, seeds, self._join, lambda: self._create(seeds))
+            join_or_create(self._address, seeds, self._join, lambda: self._create(seeds))
         elif seeds:
             try:
                 self._join(seeds, START_S_MAX)
@@ -106,7 +106,7 @@ class RingJoiner:
         """Return the cluster id of the ring behind ``seeds``; its settings must equal this
         node's."""
         try:
-            seed, remote = first_answer(self._peers, seeds, start_s_max=start_s_max)
+            seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             raise Refused(f"none of the nodes to join answers: {error}") from None
         self._check_compatible(seed, remote)

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.vitals import Vitals
-from map_reduce.transport.threads import Threads
+from map_reduce.transport.threads import DaemonThreadPool
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 FRESH_S = 1.0
 """How long a snapshot of the node stays valid."""
 
-LOOK_S_MAX = 5.0
+REFRESH_S_MAX = 5.0
 """Longer than a node waits for its answer to itself (``timeouts.ITSELF_S_MAX``)."""
 
 REQUESTS_MAX = 16
@@ -56,7 +56,7 @@ class LatestVitals:
 
     def __init__(self, read_vitals: Callable[[], Vitals]) -> None:
         self._read_vitals = read_vitals
-        self._threads = Threads("map-reduce-vitals", threads_max=1)
+        self._threads = DaemonThreadPool("map-reduce-vitals", threads_max=1)
         self._changed = threading.Condition()
         self._refreshing = False
         self._refreshed_s = -FRESH_S
@@ -71,7 +71,7 @@ class LatestVitals:
             if not self._refreshing:
                 self._refreshing = True
                 self._threads.run(self._refresh)
-            self._changed.wait_for(lambda: self._refreshed_s > before_s, LOOK_S_MAX)
+            self._changed.wait_for(lambda: self._refreshed_s > before_s, REFRESH_S_MAX)
             return self._vitals if self._refreshed_s > before_s else None
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class LatestVitals:
                 self._changed.notify_all()
 
 
-class MonitoringAnswer(NamedTuple):
+class MonitoringResponse(NamedTuple):
     """An HTTP answer."""
 
     status: HTTPStatus
@@ -136,10 +136,10 @@ class MonitoringServer:
         self.leave()
         self._server.close()
 
-    def answer(self, path: str, accept: str) -> MonitoringAnswer:
+    def answer(self, path: str, accept: str) -> MonitoringResponse:
         """Answer a GET request."""
         if path not in ("/health", "/alive", "/metrics"):
-            return MonitoringAnswer(
+            return MonitoringResponse(
                 HTTPStatus.NOT_FOUND, TEXT, b"there are /health, /alive and /metrics\n"
             )
         latest = self._latest
@@ -151,18 +151,20 @@ class MonitoringServer:
             problems = ()
         response = {"healthy": not problems, "problems": [{"word": word} for word in problems]}
         status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
-        return MonitoringAnswer(status, "application/json", json.dumps(response).encode() + b"\n")
+        return MonitoringResponse(status, "application/json", json.dumps(response).encode() + b"\n")
 
 
-def _metrics(vitals: Vitals | None, accept: str) -> MonitoringAnswer:
+def _metrics(vitals: Vitals | None, accept: str) -> MonitoringResponse:
     try:
         from map_reduce.server.metrics import exposition
     except ImportError:
-        return MonitoringAnswer(HTTPStatus.NOT_IMPLEMENTED, TEXT, f"{WITHOUT_CLIENT}\n".encode())
+        return MonitoringResponse(HTTPStatus.NOT_IMPLEMENTED, TEXT, f"{WITHOUT_CLIENT}\n".encode())
     if vitals is None:
-        return MonitoringAnswer(HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n")
+        return MonitoringResponse(
+            HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n"
+        )
     text, content_type = exposition(vitals, accept)
-    return MonitoringAnswer(HTTPStatus.OK, content_type, text)
+    return MonitoringResponse(HTTPStatus.OK, content_type, text)
 
 
 class _MonitoringHandler(BaseHTTPRequestHandler):
@@ -170,7 +172,7 @@ class _MonitoringHandler(BaseHTTPRequestHandler):
     server_version = "map-reduce"
     sys_version = ""
 
-    def __init__(self, answer: Callable[[str, str], MonitoringAnswer], *details: Any) -> None:
+    def __init__(self, answer: Callable[[str, str], MonitoringResponse], *details: Any) -> None:
         self._answer = answer
         super().__init__(*details)
 

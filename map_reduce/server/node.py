@@ -13,7 +13,7 @@ A node in a script has no neighbours: ``standalone.py`` has the few lines that i
 the ring and the repair, and one thread runs its loops.
 
 Simulated nodes have the same tables of what answers each request, and of what is done how often
-(:class:`JobsHere`, ``handlers.py``).
+(:class:`JobHandlers`, ``handlers.py``).
 
 Handlers answer from local state and never wait. All waiting happens in the loops, and in the
 threads of Masters and Attempts. If a client wants its answer held until there is news, the
@@ -33,30 +33,28 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.blocks.disk_space import DiskRoom
-from map_reduce.blocks.service import Placing, RingBlocks
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.service import BlockBalancer, RingBlocks
 from map_reduce.errors import (
     ClusterError,
 )
-from map_reduce.jobs.executor.executor import Attempts, ExecutorObservers, ExecutorSettings
+from map_reduce.jobs.executor.executor import Executor, ExecutorObservers, ExecutorSettings
 from map_reduce.jobs.executor.fetch import Fetcher
-from map_reduce.jobs.executor.links import Links
-from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.output_store import OutputStore
+from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.reporter import MasterContact
-from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs
-from map_reduce.jobs.executor.work_totals import WorkDone
-from map_reduce.jobs.history.gossip import Hearsay
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.context import Surroundings
-from map_reduce.jobs.master.directory import Directory
-from map_reduce.jobs.master.leases import Leases
-from map_reduce.jobs.master.lookup import inquire
-from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
+from map_reduce.jobs.executor.work_totals import WorkCounter
+from map_reduce.jobs.history.gossip import HistoryGossip
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.directory import NodeDirectory
+from map_reduce.jobs.master.leases import LeasePolicy
+from map_reduce.jobs.master.lookup import find_master
+from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.steps import (
-    Steps,
-)
+from map_reduce.jobs.steps import Steps
 from map_reduce.messages import (
     AcceptNodes,
     CheckFiles,
@@ -84,37 +82,37 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import ITSELF_S_MAX, JOB_UNKNOWN_S, TASKS_SILENT_S
-from map_reduce.records.parallel import Parallel
+from map_reduce.records.parallel import ParallelRequester
 from map_reduce.records.paxos import FORGET_INTERVAL_S
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
-from map_reduce.server.handlers import answers_about_blocks, answers_about_records
-from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobsHere, RequestTable
+from map_reduce.server.handlers import block_handlers, record_handlers
+from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, JobHandlers, RequestTable
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
-from map_reduce.server.shared_files import sees
-from map_reduce.server.status_file import SHOWING_S, Showing
-from map_reduce.server.stores import open_blocks, open_history, open_records, settled
-from map_reduce.server.worker_pool import Workplace, prepare, workplace
+from map_reduce.server.shared_files import sees_file
+from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
+from map_reduce.server.stores import open_blocks, open_history, open_records, resolve_data_folder
+from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
 from map_reduce.transport import Transport
-from map_reduce.transport.batching import Post
+from map_reduce.transport.batching import BatchSender
 from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.deadlines import Lateness
+from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import Loop, LoopTask
-from map_reduce.util.lazy import Log
-from map_reduce.util.scratch import Scratch
+from map_reduce.transport.threads import LoopTask, PeriodicThread
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``Node._build``
-    from map_reduce.blocks.repair import Repair
-    from map_reduce.jobs.master.long_poll import Holds
-    from map_reduce.ring.service import Ring
-    from map_reduce.server.clustered import Neighbourhood
-    from map_reduce.server.standalone import LoneRepair, LoneRing
+    from map_reduce.blocks.repair import BlockRepair
+    from map_reduce.jobs.master.long_poll import LongPolls
+    from map_reduce.ring.service import RingService
+    from map_reduce.server.clustered import ClusterServices
+    from map_reduce.server.standalone import StandaloneRepair, StandaloneRing
     from map_reduce.server.vitals import Vitals
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 DIRECTORY_INTERVAL_S = 1.0
@@ -145,26 +143,26 @@ class Node:
         config: NodeConfig | None = None,
         join: Sequence[Address] = (),
         found: bool = False,
-        workers: Workplace | None = None,
+        workers: NodeWorkers | None = None,
         alone: bool = False,
         expires_at_s: Callable[[], float | None] = lambda: None,
     ) -> None:
         self.config = config or NodeConfig()
         self.cluster = cluster or ClusterConfig()
         self.stop_requested = threading.Event()
-        self.changes = Changes()
+        self.changes = ChangeListeners()
         self._clock = MonotonicClock()
         self._started_s = self._clock.now_s()
-        self._lateness = Lateness(self._clock)
+        self._lateness = LoadAllowance(self._clock)
         self._transport = transport
         self._closers = ExitStack()  # runs all of them in reverse, even if one fails
         self._alone = alone
         self._expires_at_s = expires_at_s
-        self._loops: list[Loop] = []
+        self._loops: list[PeriodicThread] = []
         self._answers_requests = False
-        self._holds: Holds | None = None  # only clients elsewhere need it
-        self._done = WorkDone()
-        self._links = Links()
+        self._holds: LongPolls | None = None  # only clients elsewhere need it
+        self._done = WorkCounter()
+        self._links = ShuffleLinks()
         self._closers.callback(self._links.close)
         self._closers.callback(transport.close)
         try:
@@ -174,9 +172,9 @@ class Node:
             self.close()
             raise
 
-    def _build(self, workers: Workplace | None) -> None:
+    def _build(self, workers: NodeWorkers | None) -> None:
         """Make all parts, from the outside in. Nothing runs or answers yet."""
-        self.config = settled(self.config)
+        self.config = resolve_data_folder(self.config)
         # This decides what the node imports: the parts that deal with other nodes, or the few lines
         # that replace them if there will never be any.
         alone = self._alone and self.config.data_folder is None
@@ -186,10 +184,10 @@ class Node:
         self._build_executor(scratch, alone)
         self._build_repair(alone)
         self._build_masters(alone)
-        self._jobs = JobsHere(self._masters, self._attempts)
+        self._jobs = JobHandlers(self._masters, self._attempts)
         self._answers = self._answer_table()
 
-    def _open_resources(self, workers: Workplace | None) -> Scratch:
+    def _open_resources(self, workers: NodeWorkers | None) -> ScratchFolder:
         """Open the port, the local stores and the workers. Returns the temporary folder."""
         config, cluster = self.config, self.cluster
         address = self._transport.listen(Address(config.host, config.port))
@@ -202,29 +200,29 @@ class Node:
             handler=self.handle,
             deadlines=self._lateness,
         )
-        scratch, self._pool, self._elsewhere = workers or self._start_workers(address)
+        scratch, self._pool, self._remote_workers = workers or self._start_workers(address)
         self._closers.callback(scratch.close)
         self._closers.callback(self._pool.close)
         self._store = open_blocks(config, scratch, alone=self._alone)
         self._closers.callback(self._store.close)
         self.history = open_history(config, scratch, alone=self._alone)
         self._closers.callback(self.history.close)
-        self._own = OwnReplica(address, record_store)
+        self._own = LocalReplica(address, record_store)
         return scratch
 
     def _build_ring(self, alone: bool) -> None:
         """Make the node's place in the ring, and its list of all nodes."""
         config, cluster = self.config, self.cluster
-        self._ring: Ring | LoneRing
+        self._ring: RingService | StandaloneRing
         if alone:
-            from map_reduce.server.standalone import LoneRing
+            from map_reduce.server.standalone import StandaloneRing
 
-            self._ring = LoneRing(self.peers, self._clock, cluster)
+            self._ring = StandaloneRing(self.peers, self._clock, cluster)
         else:
-            from map_reduce.server.clustered import ring_of
+            from map_reduce.server.clustered import build_ring
 
-            self._ring = ring_of(self.peers, self._clock, cluster)
-        self._directory = Directory(
+            self._ring = build_ring(self.peers, self._clock, cluster)
+        self._directory = NodeDirectory(
             self.peers, self._ring.members, config.slots, self._nodes_changed
         )
 
@@ -236,7 +234,7 @@ class Node:
             self._ring.locate,
             replicas=cluster.replicas,
             store=self._store,
-            placing=Placing(lambda: [node.member for node in self._directory.nodes]),
+            balancer=BlockBalancer(lambda: [node.member for node in self._directory.nodes]),
             alone=alone,
         )
         self.records = Records(
@@ -247,21 +245,21 @@ class Node:
             own=own,
             members_max=cluster.replicas,
             timeout_s=cluster.request_timeout_s,
-            dice=random.Random(),
-            everybody=lambda: [node.member for node in self._directory.nodes],
+            rng=random.Random(),
+            ring_members=lambda: [node.member for node in self._directory.nodes],
             alone=alone,
         )
         self._closers.callback(self.records.close)
 
-    def _build_executor(self, scratch: Scratch, alone: bool) -> None:
+    def _build_executor(self, scratch: ScratchFolder, alone: bool) -> None:
         """Make the part that runs attempts on this node."""
         config, cluster = self.config, self.cluster
-        self.outputs = TaskOutputs()
+        self.outputs = PrintedLines()
         fetched = scratch.path / "fetched"  # made when it is needed
         folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
-        room = self._room = DiskRoom(folders, config.disk_keep_mb)
+        room = self._room = DiskSpaceMonitor(folders, config.disk_keep_mb)
         driver = self._driver = ThreadDriver(self.peers, self.records, self.blocks)
-        self._attempts = Attempts(
+        self._attempts = Executor(
             me=self.peers,
             driver=driver,
             fetching=lambda wanted: Fetcher(
@@ -272,7 +270,7 @@ class Node:
                 fetched,
                 wanted,
                 self._clock.now_s,
-                shuffles=self._elsewhere is None,
+                shuffles=self._remote_workers is None,
             ),
             pool=self._pool,
             clock=self._clock,
@@ -283,8 +281,8 @@ class Node:
                 no_room=(lambda: "") if self._alone else room.refusal,
             ),
             masters=MasterContact(
-                post=Post(self.peers, ReportAttempts, "map-reduce-reports"),
-                find_master=partial(inquire, cluster.replicas),
+                post=BatchSender(self.peers, ReportAttempts, "map-reduce-reports"),
+                find_master=partial(find_master, cluster.replicas),
                 is_over=lambda job_id: self.repair.deletions.is_over(job_id),
             ),
             settings=ExecutorSettings(
@@ -302,22 +300,22 @@ class Node:
     def _build_repair(self, alone: bool) -> None:
         """Make the parts that repair or delete stored data, and that notice problems."""
         config, cluster, own, room = self.config, self.cluster, self._own, self._room
-        self._near: Neighbourhood | None = None
-        self.repair: Repair | LoneRepair
+        self._services: ClusterServices | None = None
+        self.repair: BlockRepair | StandaloneRepair
         if alone:
-            from map_reduce.server.standalone import LoneRecords, LoneRepair
+            from map_reduce.server.standalone import StandaloneRecords, StandaloneRepair
 
             forget, changed = self._forget_job, self._block_changed
-            self.repair = LoneRepair(
+            self.repair = StandaloneRepair(
                 self.peers.member, self._store, self._clock, config, forget, changed, room
             )
             self._problems = self.repair.problems
-            self._lone_records = LoneRecords(own, config)
+            self._lone_records = StandaloneRecords(own, config)
         else:
-            from map_reduce.server.clustered import Neighbourhood
+            from map_reduce.server.clustered import ClusterServices
 
-            self._near = Neighbourhood(
-                cast("Ring", self._ring),
+            self._services = ClusterServices(
+                cast("RingService", self._ring),
                 self.peers,
                 self._clock,
                 cluster,
@@ -333,26 +331,28 @@ class Node:
                 loops=self._loops,
                 alone=self._alone,
             )
-            self.repair = self._near.repair
-            self._problems = self._near.health.problems
+            self.repair = self._services.repair
+            self._problems = self._services.health.problems
 
     def _build_masters(self, alone: bool) -> None:
         """Make the part that runs the masters of jobs."""
         config, cluster, address = self.config, self.cluster, self.address
-        around = Surroundings(
+        around = MasterContext(
             me=self.peers,
             clock=self._clock,
             nodes=lambda: self._directory.nodes,
             alone=alone,
-            orders=Post(self.peers, OrderAttempts, "map-reduce-orders"),
+            orders=BatchSender(self.peers, OrderAttempts, "map-reduce-orders"),
             driver=ThreadDriver(
                 self.peers,
                 self.records,
                 self.blocks,
-                Parallel(self.peers, "map-reduce-master-ask", threads_max=32, here=address),
+                ParallelRequester(
+                    self.peers, "map-reduce-master-ask", threads_max=32, here=address
+                ),
             ),
             lease_s=cluster.lease_s,
-            leases=Leases(cluster.lease_s, lambda: self._lateness.allowance_s),
+            leases=LeasePolicy(cluster.lease_s, lambda: self._lateness.allowance_s),
             attempts_max=cluster.attempts_max,
             task_timeout_s=cluster.task_timeout_s_max,
             backups=bool(cluster.backups),
@@ -363,66 +363,76 @@ class Node:
             ended=self._done.job_ended,
             has_free_slot=lambda: self._pool.busy() < config.slots,
         )
-        self._masters = Masters(around, self._store, result_ttl_s=config.result_ttl_s)
+        self._masters = MasterRegistry(around, self._store, result_ttl_s=config.result_ttl_s)
         self._closers.callback(self._masters.close)
 
-    def _start_workers(self, address: Address) -> Workplace:
-        starting = prepare(str(address), self.cluster, self.config)
+    def _start_workers(self, address: Address) -> NodeWorkers:
+        starting = start_workers_early(str(address), self.cluster, self.config)
         try:
-            return workplace(starting, self.config)
+            return open_pool(starting, self.config)
         except BaseException:
             starting.close()
             raise
 
     def _start(self, join: Sequence[Address], found: bool) -> None:
         """Start to answer requests, and become a member of the ring."""
-        if self._near is None:
+        if self._services is None:
             self._start_standalone()
             return
-        from map_reduce.jobs.master.long_poll import Holds, holds_max  # late: see _build
+        from map_reduce.jobs.master.long_poll import (
+            LongPolls,  # late: see _build
+            holds_max,  # late: see _build
+        )
         from map_reduce.server.joining import RingJoiner
 
-        holds = self._holds = Holds(
+        holds = self._holds = LongPolls(
             self.changes,
             self._masters.has_news,
             self._attempts.has_verdict,
             holds_max=holds_max(),
         )
-        near = self._near
-        joiner = RingJoiner(near.ring, self.peers, self.cluster, self.config, self._answer_requests)
-        joiner.enter(join, near.headcount.last, found=found)
-        self._closers.callback(near.ring.leave)
-        self._start_loops(near, join)
-        near.start_repair(self._closers)
+        services = self._services
+        joiner = RingJoiner(
+            services.ring, self.peers, self.cluster, self.config, self._answer_requests
+        )
+        joiner.enter(join, services.node_counter.last, found=found)
+        self._closers.callback(services.ring.leave)
+        self._start_loops(services, join)
+        services.start_repair(self._closers)
         self._closers.callback(holds.close)
 
-    def _start_loops(self, near: Neighbourhood, join: Sequence[Address]) -> None:
+    def _start_loops(self, services: ClusterServices, join: Sequence[Address]) -> None:
         """Start a thread for each periodic task of a node in a ring."""
         from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S  # late: see _build
-        from map_reduce.server.hostnames import NamedSeeds
+        from map_reduce.server.hostnames import SeedResolver
 
-        ring = near.ring
+        ring = services.ring
         late = self._lateness.note
         loops = self._loops
         tasks: Mapping[str, LoopTask] = {
             "ring": (ring.maintain, ring.pause_s),
-            "nodes": (partial(self._count_nodes, near), lambda: DIRECTORY_INTERVAL_S),
+            "nodes": (partial(self._count_nodes, services), lambda: DIRECTORY_INTERVAL_S),
             **self._job_tasks(),
         }
-        loops += [Loop(f"map-reduce-{name}", task, woke_late=late) for name, task in tasks.items()]
-        loops.append(Loop("map-reduce-health", (near.health.step, lambda: HEALTH_INTERVAL_S)))
+        loops += [
+            PeriodicThread(f"map-reduce-{name}", task, on_late_wakeup=late)
+            for name, task in tasks.items()
+        ]
+        loops.append(
+            PeriodicThread("map-reduce-health", (services.health.step, lambda: HEALTH_INTERVAL_S))
+        )
         if self.history.jobs_max:
-            gossip = Hearsay(self.history, self.peers, lambda: self._directory.nodes)
+            gossip = HistoryGossip(self.history, self.peers, lambda: self._directory.nodes)
             task = gossip.step, lambda: gossip.pause_s
-            loops.append(Loop("map-reduce-history", task, woke_late=late))
-        seed_names = NamedSeeds(join, ring.remember_seeds)
+            loops.append(PeriodicThread("map-reduce-history", task, on_late_wakeup=late))
+        seed_names = SeedResolver(join, ring.remember_seeds)
         if seed_names.names:
-            loops.append(Loop("map-reduce-names", (seed_names.step, seed_names.pause_s)))
+            loops.append(PeriodicThread("map-reduce-names", (seed_names.step, seed_names.pause_s)))
         for loop in loops:
             loop.start()
             self._closers.callback(loop.close)
         if self._alone:
-            status_loop = Loop("map-reduce-status-file", self._status_file_task())
+            status_loop = PeriodicThread("map-reduce-status-file", self._status_file_task())
             status_loop.start()
             self._closers.callback(status_loop.close)
 
@@ -433,15 +443,15 @@ class Node:
         tasks = *self._job_tasks().values(), forget, self._status_file_task()
         # There is no other node, so none of these tasks has to wait, and one thread runs them all.
         # It begins late, since a thread that has work delays the script.
-        rounds = Loop("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
+        rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
 
     def _status_file_task(self) -> LoopTask:
         """Return the task that publishes the jobs of a script for other programs of its user."""
-        status_file = Showing(self.handle, self.outputs)
+        status_file = StatusFileWriter(self.handle, self.outputs)
         self._closers.callback(status_file.close)
-        return status_file.step, lambda: SHOWING_S
+        return status_file.step, lambda: STATUS_INTERVAL_S
 
     def _job_tasks(self) -> Mapping[str, LoopTask]:
         def step(steps: Callable[[], Steps[None]]) -> None:
@@ -486,19 +496,19 @@ class Node:
     def _answer_table(self) -> RequestTable:
         return {
             **self._jobs.answers(),
-            **answers_about_blocks(
+            **block_handlers(
                 self._store,
                 self.repair,
                 lambda steps: perform(steps, lambda effect: effect.call()),
                 submit=self._masters.submit,
                 note_past=self.history.add,
             ),
-            **answers_about_records(self._handle_record, self.repair.deletions),
-            **answers_about_map_outputs(self._store, self.address),
+            **record_handlers(self._handle_record, self.repair.deletions),
+            **shuffle_handlers(self._store, self.address),
             GetCluster: lambda m: self._describe_cluster(),
-            ListPastJobs: self.history.listed,
-            GetPastJobs: self.history.told,
-            GetOutput: self.outputs.told,
+            ListPastJobs: self.history.list_jobs,
+            GetPastJobs: self.history.get_lines,
+            GetOutput: self.outputs.get_lines,
             NewPastJobs: self.history.news,
             CheckFiles: lambda m: FilesSeen(self._sees_files(m.files)),
             GetNode: lambda m: self._status(),
@@ -507,7 +517,11 @@ class Node:
         }
 
     def _sees_files(self, files: Sequence[FileStamp]) -> bool:
-        return all(map(sees, files)) if self._elsewhere is None else self._elsewhere.sees(files)
+        return (
+            all(map(sees_file, files))
+            if self._remote_workers is None
+            else self._remote_workers.sees(files)
+        )
 
     def _describe_cluster(self) -> Message:
         return Cluster(self.peers.cluster_id, self.cluster.settings(), PYTHON, VERSION)
@@ -530,7 +544,7 @@ class Node:
         return NodeStatus(
             member=self.peers.member,
             pid=os.getpid(),
-            slots=self.config.slots if self._elsewhere is None else self._elsewhere.slots,
+            slots=self.config.slots if self._remote_workers is None else self._remote_workers.slots,
             slots_busy=len(self._pool.running()),
             blocks=blocks,
             block_bytes=block_bytes,
@@ -551,7 +565,7 @@ class Node:
         Raises:
             ClusterError: the node does not answer, although its certificates are valid.
         """
-        from map_reduce.server.health import have_ended  # late: scripts' nodes are not asked
+        from map_reduce.server.health import have_expired  # late: scripts' nodes are not asked
         from map_reduce.server.vitals import Vitals  # late: scripts' nodes are not asked
 
         me = identifier_bytes(self.peers.member.identifier)
@@ -560,13 +574,13 @@ class Node:
             route = self._transport.call(self.address, request, ITSELF_S_MAX)
             has_place = isinstance(route, Route) and route.owns
         except ClusterError:
-            if not have_ended(self._expires_at_s()):
+            if not have_expired(self._expires_at_s()):
                 raise
             has_place = True  # a restart would not help, so this must not count as a frozen node
-        near = self._near
-        assert near is not None, "a node without neighbours has no such figures"
+        services = self._services
+        assert services is not None, "a node without neighbours has no such figures"
         problems = [problem.word for problem in self._problems()]
-        running, count = self._pool.running(), near.headcount.count()
+        running, count = self._pool.running(), services.node_counter.count()
         blocks, block_bytes = self._store.usage()
         return Vitals(
             problems=tuple(dict.fromkeys([*([] if has_place else ["ring"]), *problems])),
@@ -577,27 +591,27 @@ class Node:
             worker_memory_bytes=sum(attempt.memory_bytes for attempt in running),
             blocks=blocks,
             block_bytes=block_bytes,
-            blocks_short=near.repair.short,
-            repair_bytes=near.repair.bytes_moved,
+            blocks_short=services.repair.short,
+            repair_bytes=services.repair.bytes_moved,
             records=self._own.count(),
             disk_free_bytes=self._room.free_bytes(),
             certificates_end_at_s=self._expires_at_s(),
             jobs=Counter(line.progress.phase for line in self._masters.lines()),
-            done=self._done.so_far(),
+            done=self._done.totals(),
         )
 
     def _accept_nodes(self) -> Message:
-        if self._near is not None:
-            self._near.headcount.accept()
+        if self._services is not None:
+            self._services.node_counter.accept()
         return Done()
 
     def _request_stop(self) -> Message:
         self.stop_requested.set()
         return Done()
 
-    def _count_nodes(self, near: Neighbourhood) -> None:
+    def _count_nodes(self, services: ClusterServices) -> None:
         self._directory.refresh()
-        near.headcount.update(node.member for node in self._directory.nodes)
+        services.node_counter.update(node.member for node in self._directory.nodes)
 
     def _block_changed(self, name: str) -> None:
         self._masters.watcher.changed(name)

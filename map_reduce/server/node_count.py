@@ -69,14 +69,14 @@ class NodeCount(NamedTuple):
     addresses: frozenset[Address]
 
 
-class Headcount:
+class NodeCounter:
     """Compares the members of the ring with the expected ones. A loop calls :meth:`update`; any
     thread can call the other methods.
 
     Args:
         has_left: returns whether a member has announced that it leaves.
         folder: the node's data folder; None if the node keeps nothing.
-        identities_of: asks members for the identities of their records; those that do not answer
+        find_identities: asks members for the identities of their records; those that do not answer
             are left out.
         cluster_id: returns the id of the ring.
     """
@@ -85,11 +85,11 @@ class Headcount:
         self,
         has_left: Callable[[Member], bool],
         folder: Path | None = None,
-        identities_of: Callable[[tuple[Member, ...]], Mapping[Member, int]] = lambda members: {},
+        find_identities: Callable[[tuple[Member, ...]], Mapping[Member, int]] = lambda members: {},
         cluster_id: Callable[[], str] = lambda: "",
     ) -> None:
         self._has_left = has_left
-        self._identities_of = identities_of
+        self._identities_of = find_identities
         self._cluster_id = cluster_id
         self._path = None if folder is None else folder / FILE_NAME
         self._lock = threading.Lock()

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
-from map_reduce.server.hostnames import AUTO, all_behind, await_name, own_addresses_of, own_host
+from map_reduce.server.hostnames import AUTO, await_name, expand_seeds, own_host, resolve_own_host
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.descriptors import allow_open_files, signal_at_end
+from map_reduce.util.descriptors import raise_open_files_limit, signal_on_close
 from map_reduce.util.machine import memory_bytes
 
 if TYPE_CHECKING:
@@ -61,9 +61,9 @@ def serve(
         # SIGUSR1 prints the stack of each thread, to find out why a node does nothing. The threads
         # must stand still for that, or the process can crash: so this is no faulthandler.register.
         signal.signal(signal.SIGUSR1, lambda *_: faulthandler.dump_traceback(output))
-    allow_open_files(OPEN_FILES_MAX)
+    raise_open_files_limit(OPEN_FILES_MAX)
     if config.host != AUTO:
-        await_name([config.host], own_addresses_of)
+        await_name([config.host], resolve_own_host)
     if join and not found:  # otherwise the other nodes may not exist yet
         await_name(seed.host for seed in join)
     stop = threading.Event()
@@ -72,7 +72,7 @@ def serve(
         signal.signal(number, lambda *_: stop.set())
     own_credentials = credentials(config.certs_folder)
     config = dataclasses.replace(config, host=own_host(config.host))
-    seeds = [seed for seed in all_behind(join) if seed != Address(config.host, config.port)]
+    seeds = [seed for seed in expand_seeds(join) if seed != Address(config.host, config.port)]
     with contextlib.ExitStack() as closers:
         monitoring = _start_monitoring(config)
         if monitoring is not None:
@@ -107,7 +107,9 @@ def serve(
             with os.fdopen(ready_fd, "w") as ready:
                 ready.write(f"{node.address}\n")
         if lifeline:
-            signal_at_end(0, signal.SIGCONT, os.getpid())  # else it cannot stop while it is paused
+            signal_on_close(
+                0, signal.SIGCONT, os.getpid()
+            )  # else it cannot stop while it is paused
             threading.Thread(target=_wait_for_lifeline, args=(stop,), daemon=True).start()
         # One wait for three causes: handlers only set events, and a signal wakes a main thread that
         # waits with a timeout.

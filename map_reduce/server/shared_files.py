@@ -7,7 +7,7 @@ import os
 from map_reduce.messages import FileStamp
 
 
-def sees(stamp: FileStamp) -> bool:
+def sees_file(stamp: FileStamp) -> bool:
     """Whether this node has the very same file at that path. It can have grown since."""
     try:
         status = os.stat(stamp.path)

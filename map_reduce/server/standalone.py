@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.deletions import Deletions
-from map_reduce.blocks.disk_space import DiskRoom
+from map_reduce.blocks.deletions import DeletedJobs
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import NotListening
 from map_reduce.messages import (
@@ -27,16 +27,16 @@ from map_reduce.messages import (
     Route,
 )
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.replica import LocalReplica
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.transport import Clock, Handler, ToHold
 from map_reduce.transport.peers import Peers
 
 if TYPE_CHECKING:
-    from map_reduce.ring.service import Ring
+    from map_reduce.ring.service import RingService
 
 
-class LoneTransport:
+class StandaloneTransport:
     """The ``Transport`` port for a node that nobody else can reach. The node answers its own
     requests and those of its client by itself."""
 
@@ -56,8 +56,9 @@ class LoneTransport:
         """Do nothing: there are no connections."""
 
 
-class LoneRing:
-    """A ring of one node (the methods of :class:`~map_reduce.ring.service.Ring` that it needs)."""
+class StandaloneRing:
+    """A ring of one node (the methods of :class:`~map_reduce.ring.service.RingService` that it
+    needs)."""
 
     def __init__(self, peers: Peers, clock: Clock, cluster: ClusterConfig) -> None:
         self._peers = peers
@@ -66,10 +67,10 @@ class LoneRing:
         self._me = peers.member
 
     @cached_property
-    def _whole(self) -> Ring:
-        from map_reduce.server.clustered import ring_of  # late: for a quick start
+    def _whole(self) -> RingService:
+        from map_reduce.server.clustered import build_ring  # late: for a quick start
 
-        ring = ring_of(self._peers, self._clock, self._cluster)
+        ring = build_ring(self._peers, self._clock, self._cluster)
         ring.create()
         return ring
 
@@ -89,9 +90,10 @@ class LoneRing:
         return (self._me,)
 
 
-class LoneRepair:
-    """Deletes the blocks of ended jobs (the methods of :class:`~map_reduce.blocks.repair.Repair`
-    that this needs). There are no copies to repair."""
+class StandaloneRepair:
+    """Deletes the blocks of ended jobs (the methods of
+    :class:`~map_reduce.blocks.repair.BlockRepair` that this needs). There are no copies to
+    repair."""
 
     def __init__(
         self,
@@ -101,13 +103,13 @@ class LoneRepair:
         config: NodeConfig,
         end_job: Callable[[str, bool], object],
         changed: Callable[[str], None],
-        room: DiskRoom,
+        room: DiskSpaceMonitor,
     ) -> None:
         self._me = me
         self._store = store
         self._room = room
         self._end_job = end_job
-        self.deletions = Deletions(clock.now_s, config.deleted_jobs_max)
+        self.deletions = DeletedJobs(clock.now_s, config.deleted_jobs_max)
         store.watch(changed)
 
     def handle(self, message: Message) -> No:
@@ -129,10 +131,10 @@ class LoneRepair:
         return (HealthProblem("disk", shortage),) if shortage else ()
 
 
-class LoneRecords:
-    """Forgets records of deleted jobs (for :class:`~map_reduce.records.repair.RecordCare`)."""
+class StandaloneRecords:
+    """Forgets records of deleted jobs (for :class:`~map_reduce.records.repair.RecordRepair`)."""
 
-    def __init__(self, own: OwnReplica, config: NodeConfig) -> None:
+    def __init__(self, own: LocalReplica, config: NodeConfig) -> None:
         self._own = own
         self._names_max = config.deleted_jobs_max
         self._has_begun = False
@@ -140,7 +142,9 @@ class LoneRecords:
     def step(self) -> None:
         """Forget old records, except at the first call, when there are none."""
         if self._has_begun:
-            from map_reduce.records.repair import forget_old  # late: short scripts do not need it
+            from map_reduce.records.repair import (
+                forget_expired_names,  # late: short scripts do not need it
+            )
 
-            forget_old(self._own, self._names_max)
+            forget_expired_names(self._own, self._names_max)
         self._has_begun = True

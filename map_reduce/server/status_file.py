@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -37,20 +37,20 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.timeouts import SHOWN_S_MAX
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.redaction import redact_arguments
 from map_reduce.util.user_folders import scripts_folder
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-LOOKED_AT = "looked-at"
-SHOWING_S = 1.0
+VIEWER_FILE = "looked-at"
+STATUS_INTERVAL_S = 1.0
 """Pause between two checks for an open dashboard, and between two descriptions."""
 
-LOOKED_AT_S = 6.0
+VIEWER_VALID_S = 6.0
 """A dashboard counts as open for this long after it has touched the file."""
 
-PLAIN = frozenset(
+SHELL_SAFE = frozenset(
     character
     for character in map(chr, range(128))
     if character.isalnum() or character in "@%+=:,./-_"
@@ -63,7 +63,7 @@ JOBS_MAX = 20
 
 LINES_MAX = 500
 LINE_MAX = 1000
-LETTERS_MAX = 1 << 18
+CHARACTERS_MAX = 1 << 18
 """Limits for printed lines: latest lines of each job, characters of a line, and of all lines."""
 
 
@@ -94,7 +94,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
     ended: bool = False
 
 
-class Showing:
+class StatusFileWriter:
     """Writes the status file of this script.
 
     Args:
@@ -106,7 +106,7 @@ class Showing:
     def __init__(
         self,
         handle: Callable[[Request], Message],
-        outputs: TaskOutputs,
+        outputs: PrintedLines,
         folder: Callable[[], Path] = scripts_folder,
     ) -> None:
         self._handle = handle
@@ -116,7 +116,7 @@ class Showing:
         self._failed = False
         self._path: Path | None = None
         self._touched_ns = 0
-        self._seen_s = -LOOKED_AT_S
+        self._seen_s = -VIEWER_VALID_S
 
     def step(self) -> None:
         """Write the description if a dashboard is open."""
@@ -127,7 +127,7 @@ class Showing:
             return
         try:
             folder = self._folder = self._folder or self._find_folder()
-            if self._has_viewer(folder / LOOKED_AT):
+            if self._has_viewer(folder / VIEWER_FILE):
                 self._path = self._path or folder / f"{os.uname().nodename}-{os.getpid()}"
                 write_private(self._path, msgspec.msgpack.encode(self._collect(ended=ended)))
             else:
@@ -156,9 +156,9 @@ class Showing:
         if touched_ns != self._touched_ns:
             is_first = not self._touched_ns
             self._touched_ns = touched_ns
-            if not is_first or abs(time.time() - touched_ns / 1e9) < LOOKED_AT_S:
+            if not is_first or abs(time.time() - touched_ns / 1e9) < VIEWER_VALID_S:
                 self._seen_s = now_s
-        return now_s - self._seen_s < LOOKED_AT_S
+        return now_s - self._seen_s < VIEWER_VALID_S
 
     def _collect(self, *, ended: bool) -> ScriptJobs:
         node = self._ask(GetNode())
@@ -171,11 +171,11 @@ class Showing:
                 status = msgspec.structs.replace(status, parts=())
                 jobs.append(ScriptJob(status, tasks if isinstance(tasks, JobTasks) else None))
         prints = tuple(self._prints())
-        return ScriptJobs(os.getpid(), command_here(), node, tuple(jobs), prints, ended)
+        return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 
     def _prints(self) -> Iterator[JobPrints]:
         """Yield the printed lines, the latest job first, so that it gets most of the space."""
-        characters_left = LETTERS_MAX
+        characters_left = CHARACTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):
             lines: list[WrittenLine] = []
             for line in reversed(latest):
@@ -190,7 +190,7 @@ class Showing:
         return self._handle(Request("", None, message))
 
 
-def command_here() -> str:
+def current_command() -> str:
     """Return the command that started this process, for a shell; "" if it is long, or would not
     start it again."""
     main = getattr(sys.modules.get("__main__"), "__spec__", None)
@@ -206,7 +206,7 @@ def command_here() -> str:
 def _shell_command(words: list[str]) -> str:
     """Return these words as a command, without secrets."""
     words = redact_arguments(words)
-    if all(words) and PLAIN.issuperset("".join(words)):
+    if all(words) and SHELL_SAFE.issuperset("".join(words)):
         return " ".join(words)
     import shlex  # late: few commands need it
 
@@ -228,7 +228,7 @@ def write_private(path: Path, data: bytes) -> None:
         raise
 
 
-def look(folder: Path) -> Iterator[ScriptJobs]:
+def read_status_files(folder: Path) -> Iterator[ScriptJobs]:
     """Yield the status of each script that has noticed an open dashboard. Call this again at least
     every other second.
 
@@ -236,10 +236,10 @@ def look(folder: Path) -> Iterator[ScriptJobs]:
         OSError: the folder cannot be written to.
     """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    (folder / LOOKED_AT).touch(mode=0o600)
-    now_s = os.stat(folder / LOOKED_AT).st_mtime
+    (folder / VIEWER_FILE).touch(mode=0o600)
+    now_s = os.stat(folder / VIEWER_FILE).st_mtime
     for path in sorted(folder.iterdir()):
-        if path.name == LOOKED_AT or path.name.startswith("."):
+        if path.name == VIEWER_FILE or path.name.startswith("."):
             continue
         try:
             if now_s - path.stat().st_mtime > SHOWN_S_MAX:

@@ -15,20 +15,20 @@ from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.jobs.history.store import History
 from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
-from map_reduce.server.status_file import command_here
-from map_reduce.util.data_folder import folder_inside, make_private
-from map_reduce.util.scratch import Scratch
+from map_reduce.server.status_file import current_command
+from map_reduce.util.data_folder import choose_data_folder, make_private
+from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
 
 
-def settled(config: NodeConfig) -> NodeConfig:
+def resolve_data_folder(config: NodeConfig) -> NodeConfig:
     """Return the settings with the folder that really holds the data."""
     if config.data_folder is None:
         return config
-    return replace(config, data_folder=folder_inside(config.data_folder))
+    return replace(config, data_folder=choose_data_folder(config.data_folder))
 
 
-def open_blocks(config: NodeConfig, scratch: Scratch, *, alone: bool) -> BlockStore:
+def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> BlockStore:
     """Open the node's blocks, including those that its folder already has.
 
     Raises:
@@ -56,7 +56,7 @@ def open_records(data_folder: Path | None) -> RecordStore:
     return disk_records.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
 
 
-def open_history(config: NodeConfig, scratch: Scratch, *, alone: bool) -> History:
+def open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:
     """Open the history of ended jobs; a node in a script uses the user's own history."""
     if config.data_folder is not None:
         folder = config.data_folder / "history"
@@ -67,5 +67,5 @@ def open_history(config: NodeConfig, scratch: Scratch, *, alone: bool) -> Histor
         jobs_max=config.history_jobs_max,
         days_max=config.history_days_max,
         later=alone,
-        command=command_here if alone else lambda: "",
+        command=current_command if alone else lambda: "",
     )

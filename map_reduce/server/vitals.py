@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from map_reduce.jobs.executor.work_totals import WorkSoFar
+from map_reduce.jobs.executor.work_totals import WorkTotals
 
 
 class Vitals(NamedTuple):
@@ -34,4 +34,4 @@ class Vitals(NamedTuple):
     disk_free_bytes: int
     certificates_end_at_s: float | None
     jobs: Mapping[str, int]
-    done: WorkSoFar
+    done: WorkTotals

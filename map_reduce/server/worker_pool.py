@@ -11,34 +11,34 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.util.data_folder import make_private
-from map_reduce.util.scratch import Scratch
+from map_reduce.util.scratch import ScratchFolder
 from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
-from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.launch import LaunchSettings
+from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
     from map_reduce.messages import FileStamp
-    from map_reduce.workers.interpreter import Beginning
-    from map_reduce.workers.protocol import NodePool
+    from map_reduce.workers.interface import NodePool
+    from map_reduce.workers.interpreter import PrestartedInterpreter
 
 NICENESS = 5
 """Niceness of workers, so that the node beside them answers its neighbours in time."""
 
 
-class Beginnings(NamedTuple):
+class StartingWorkers(NamedTuple):
     """The parts that exist before a node's pool: its temporary folder, and the spawner of its
     workers."""
 
-    scratch: Scratch
-    spawner: Births
+    scratch: ScratchFolder
+    spawner: WorkerSpawner
 
     def close(self) -> None:
         self.spawner.close()
         self.scratch.close()
 
 
-class Elsewhere(NamedTuple):
+class RemoteWorkers(NamedTuple):
     """Describes workers on another cluster: their number, and whether they see the same files as a
     client. Map outputs stay with them, and reduce tasks find them there."""
 
@@ -46,25 +46,25 @@ class Elsewhere(NamedTuple):
     sees: Callable[[Sequence[FileStamp]], bool]
 
 
-class Workplace(NamedTuple):
+class NodeWorkers(NamedTuple):
     """A node's workers, and the temporary folder that they share with the node."""
 
-    scratch: Scratch
+    scratch: ScratchFolder
     pool: NodePool
-    elsewhere: Elsewhere | None = None
+    remote: RemoteWorkers | None = None
 
     def close(self) -> None:
         self.pool.close()
         self.scratch.close()
 
 
-def prepare(
+def start_workers_early(
     node: str,
     cluster: ClusterConfig,
     config: NodeConfig,
     alone: bool = False,
-    prestarted: Beginning | None = None,
-) -> Beginnings:
+    prestarted: PrestartedInterpreter | None = None,
+) -> StartingWorkers:
     """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
 
     Args:
@@ -74,32 +74,32 @@ def prepare(
     Raises:
         ConfigError: the workers' user does not exist, or this process cannot switch to it.
     """
-    scratch = Scratch()
+    scratch = ScratchFolder()
     try:
         in_script = alone and not config.worker_user  # others do not get the script's environment
-        spawner = Births(
+        spawner = WorkerSpawner(
             _launch_settings(node, cluster, config, scratch, alone), in_script=in_script
         )
     except BaseException:
         scratch.close()
         raise
     spawner.prepare(prestarted)
-    return Beginnings(scratch, spawner)
+    return StartingWorkers(scratch, spawner)
 
 
-def workplace(starting: Beginnings, config: NodeConfig) -> Workplace:
+def open_pool(starting: StartingWorkers, config: NodeConfig) -> NodeWorkers:
     """Open the pool, which later closes the spawner."""
     from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
 
     pool = ProcessWorkerPool(
         config.slots, starting.spawner, tasks_per_worker_max=config.tasks_per_worker_max
     )
-    return Workplace(starting.scratch, pool)
+    return NodeWorkers(starting.scratch, pool)
 
 
 def _launch_settings(
-    node: str, cluster: ClusterConfig, config: NodeConfig, scratch: Scratch, alone: bool
-) -> Launch:
+    node: str, cluster: ClusterConfig, config: NodeConfig, scratch: ScratchFolder, alone: bool
+) -> LaunchSettings:
     workers = scratch.path
     user = WorkerUser.named(config.worker_user)
     if user is not None:
@@ -112,7 +112,7 @@ def _launch_settings(
     open_files_max = config.worker_open_files_max
     if alone and open_files_max == DEFAULT_LIMITS.open_files_max:
         open_files_max = 0
-    return Launch(
+    return LaunchSettings(
         node,
         cluster.hash_seed,
         workers,

@@ -27,52 +27,52 @@ from map_reduce.records.service import Records
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.survey import survey
 from map_reduce.server.configs import ClusterConfig
-from map_reduce.server.contact import first_answer
-from map_reduce.session.waiter import Hearing
+from map_reduce.server.contact import contact_cluster
+from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.transport import Posted, Transport
 from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.deadlines import AnswerTimes
+from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
 from map_reduce.transport.resolver import is_ip_address
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.messages import WrittenLine
-    from map_reduce.server.discovery import Found
+    from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.node import Node
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 T = TypeVar("T")
 
-WALK_HOLDS_S = 0.01
+MEMBERS_VALID_S = 0.01
 """How long the list of members is used again, for each member in it. To renew the list of a large
 ring, the client asks every sixteenth node."""
 
-CAPACITY_HOLDS_S = 1.0
+CAPACITY_VALID_S = 1.0
 """How long the slots of nodes are used again. Small jobs follow one another, and asking each node
 takes longer than submitting a job."""
 
 FOLLOW_S_MIN, FOLLOW_S_MAX = 1.0, 60.0
-"""How old the list can become while a client waits for a job: if it has fewer than ``FEW``
+"""How old the list can become while a client waits for a job: if it has fewer than ``FEW_MEMBERS``
 members, and if it has more."""
 
-FEW = 3
+FEW_MEMBERS = 3
 """With fewer members, all known ones could soon be gone."""
 
 LISTED_MAX = 64
 """In a ring of up to this many nodes, the place of a block is found in the last list of members, if
-it is not older than ``CAPACITY_HOLDS_S``."""
+it is not older than ``CAPACITY_VALID_S``."""
 
 
-class Access:
+class Session:
     """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe
     to use from many threads.
 
     Args:
         entries: addresses to start lookups from.
         node: the node in this process, whose blocks and records are used instead of a client's own.
-        elsewhere: whether this node's workers run on other machines or as other users.
+        remote: whether this node's workers run on other machines or as other users.
         python: the minor version that the nodes run.
     """
 
@@ -85,7 +85,7 @@ class Access:
         cluster_id: str,
         closers: Sequence[Callable[[], None]],
         node: Node | None = None,
-        elsewhere: bool = False,
+        remote: bool = False,
         python: str = PYTHON,
     ) -> None:
         self.peers = peers
@@ -115,14 +115,14 @@ class Access:
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.settle)
         self._node = node
-        self._elsewhere = elsewhere
+        self._remote = remote
         self._owner_pid = os.getpid()
         self._closed = False
 
     @property
     def is_private(self) -> bool:
         """Whether jobs run only on this machine, in processes of this user."""
-        is_foreign = self._elsewhere or (self._node is not None and self._node.config.worker_user)
+        is_foreign = self._remote or (self._node is not None and self._node.config.worker_user)
         return self._node is not None and not is_foreign
 
     def _client_records(self) -> Records:
@@ -136,11 +136,11 @@ class Access:
             locate=self.locate,
             members_max=self.cluster.replicas,
             timeout_s=self.cluster.request_timeout_s,
-            dice=random.Random(),
-            everybody=self.members,
+            rng=random.Random(),
+            ring_members=self.members,
         )
 
-    def patiently(self, call: Callable[[], T]) -> T:
+    def with_retries(self, call: Callable[[], T]) -> T:
         """Call a function that needs answers from nodes. If nodes are silent they may be busy, so
         call it again, with longer deadlines each time. If they are gone, raise its exception at
         once.
@@ -181,7 +181,7 @@ class Access:
         """Return the same as :meth:`locate`, often without a request. The list can be slightly
         stale: the ring moves a block to its right nodes later."""
         members = self.last_members
-        if len(members) > LISTED_MAX or time.monotonic() > self._walked_s + CAPACITY_HOLDS_S:
+        if len(members) > LISTED_MAX or time.monotonic() > self._walked_s + CAPACITY_VALID_S:
             return self.locate(place)
         return tuple(sorted(members, key=lambda member: distance(place, member.identifier)))
 
@@ -192,10 +192,10 @@ class Access:
         self._entries = tuple(member.address for member in members)
         self.last_members = members
         self._walked_s = time.monotonic()
-        self._walk_holds_until_s = self._walked_s + WALK_HOLDS_S * len(members)
+        self._walk_holds_until_s = self._walked_s + MEMBERS_VALID_S * len(members)
         return members
 
-    def members_lately(self) -> tuple[Member, ...]:
+    def recent_members(self) -> tuple[Member, ...]:
         """Return the members, for frequent callers: in a ring of 1,000 nodes the list can be ten
         seconds old. Raises Unreachable."""
         asked_s = time.monotonic()
@@ -228,7 +228,7 @@ class Access:
                 self._walking.release()
 
     def _knows_few_members(self) -> bool:
-        return len(self.last_members) < FEW
+        return len(self.last_members) < FEW_MEMBERS
 
     def capacity(self) -> tuple[int, dict[Member, float]]:
         """Return the number of worker processes of all nodes, and about how many bytes each node
@@ -237,7 +237,7 @@ class Access:
             return self._capacity
         slots = 0
         stored_bytes: dict[Member, float] = {}
-        for member in self.patiently(self.members):
+        for member in self.with_retries(self.members):
             try:
                 node = self.peers.request(member.address, GetNode(), NodeStatus)
             except ClusterError as error:
@@ -250,7 +250,7 @@ class Access:
             max(1, slots),
             {member: size / copies for member, size in stored_bytes.items()},
         )
-        self._capacity_holds_until_s = time.monotonic() + CAPACITY_HOLDS_S
+        self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
         return self._capacity
 
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
@@ -291,14 +291,14 @@ class Access:
             self._node.outputs.listener = listener
 
     @contextmanager
-    def hearing(self, name: str) -> Iterator[Hearing]:
+    def hearing(self, name: str) -> Iterator[ChangeWaiter]:
         """Listen for changes of a job, or a check: from the node in this process, or else from the
         nodes that are asked."""
         if self._node is None:
-            yield Hearing(threading.Event(), is_notified=False)
+            yield ChangeWaiter(threading.Event(), is_notified=False)
         else:
             with self._node.changes.hearing(name) as event:
-                yield Hearing(event, is_notified=True)
+                yield ChangeWaiter(event, is_notified=True)
 
     @property
     def is_open(self) -> bool:
@@ -330,7 +330,7 @@ class Access:
             self._closed = True
             self._closers.close()
 
-    def __enter__(self) -> Access:
+    def __enter__(self) -> Session:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -348,19 +348,19 @@ def flags_for(address: str | None, certs: str | Path | None) -> str:
     return flags
 
 
-def connect_found(
-    location: Found,
+def connect_to_location(
+    location: ClusterLocation,
     address: str | None,
     certs: str | Path | None,
     *,
     packing: bool = True,
     silent_s_max: float | None = None,
-) -> Access:
+) -> Session:
     """Connect as a client to a cluster that was found for ``address``, with its credentials.
 
     Args:
         packing: whether to compress data if the network is slow.
-        silent_s_max: see :func:`first_answer`.
+        silent_s_max: see :func:`contact_cluster`.
 
     Raises:
         NoNodeError: see :func:`connect`.
@@ -380,33 +380,35 @@ def connect_found(
         if folder is None or not isinstance(error, NoNodeError) or CERTS_VARIABLE not in str(error):
             raise
         # It is probably another node of the cluster in use.
-        return connect_found(location, address, folder, packing=packing, silent_s_max=silent_s_max)
+        return connect_to_location(
+            location, address, folder, packing=packing, silent_s_max=silent_s_max
+        )
     session.flags = flags_for(address, certs)
     return session
 
 
 def connect(
     addresses: Sequence[Address], transport: Transport, silent_s_max: float | None = None
-) -> Access:
+) -> Session:
     """Connect as a client to the first of ``addresses`` that answers.
 
     Its nodes can run another version of Python. They answer all requests, but functions and results
     can only be sent between equal minor versions, so check ``Session.python`` before sending any.
 
     Raises:
-        NoNodeError: see :func:`first_answer`; the message has all addresses and errors.
+        NoNodeError: see :func:`contact_cluster`; the message has all addresses and errors.
     """
     defaults = ClusterConfig()
     timeout_s = defaults.request_timeout_s
-    peers = Peers(transport, timeout_s=timeout_s, deadlines=AnswerTimes(timeout_s))
+    peers = Peers(transport, timeout_s=timeout_s, deadlines=ResponseTimeAllowance(timeout_s))
     try:
-        address, reply = first_answer(peers, addresses, silent_s_max=silent_s_max)
+        address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
         raise NoNodeError(
             f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
             "address"
         ) from None
-    return Access(
+    return Session(
         peers=peers,
         entries=[_canonical_address(peers, address)],
         cluster=_parse_settings(reply),

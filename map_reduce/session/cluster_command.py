@@ -22,7 +22,7 @@ from map_reduce.server.discovery import (
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
-from map_reduce.session.node_process import START_S_MAX, this_program
+from map_reduce.session.node_process import START_S_MAX, program_command
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import FILE_VARIABLE, cluster_file_path
 
@@ -74,7 +74,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
     refuse_second_cluster(path)
     make_cluster_folder(path)
     log_path = path.with_suffix(".log")
-    command = [*this_program(), "cluster", "--nodes", str(nodes)]
+    command = [*program_command(), "cluster", "--nodes", str(nodes)]
     command += ["--port", str(first_port)]
     if slots is not None:
         command += ["--slots", str(slots)]

@@ -14,35 +14,40 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from map_reduce.workers.interpreter import HAS_TEMPLATES, Beginning, environment_for, inherited
+from map_reduce.workers.interpreter import (
+    HAS_FORK_SERVER,
+    PrestartedInterpreter,
+    inherited_state,
+    worker_environment,
+)
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.server.configs import ClusterConfig, NodeConfig
-    from map_reduce.server.worker_pool import Workplace
-    from map_reduce.session.cluster import Access
+    from map_reduce.server.worker_pool import NodeWorkers
+    from map_reduce.session.cluster import Session
 
 HOST, PORT = "embedded", 1
 """The host name shows in error messages that the node is embedded. Nothing listens there."""
 
-DECIDE_THE_START = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
+LAUNCH_VARIABLES = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
 """Settings that change how workers are started."""
 
 
-def begin() -> Beginning | None:
+def prestart_interpreter() -> PrestartedInterpreter | None:
     """Start the interpreter of the fork server for :func:`embed`; None if :func:`embed` has to do
     that itself."""
-    if not HAS_TEMPLATES or any(os.environ.get(name) for name in DECIDE_THE_START):
+    if not HAS_FORK_SERVER or any(os.environ.get(name) for name in LAUNCH_VARIABLES):
         return None
     try:
-        return Beginning(inherited(), environment_for())
+        return PrestartedInterpreter(inherited_state(), worker_environment())
     except OSError:  # the error is reported when a worker is needed
         return None
 
 
 def embed(
-    cluster: ClusterConfig, config: NodeConfig, prestarted: Beginning | None = None
-) -> Access:
+    cluster: ClusterConfig, config: NodeConfig, prestarted: PrestartedInterpreter | None = None
+) -> Session:
     """Start a node in this process, and return the session of its client.
 
     Raises:
@@ -50,18 +55,20 @@ def embed(
     """
     from dataclasses import replace  # late: for a quick start
 
-    from map_reduce.server.worker_pool import prepare, workplace
+    from map_reduce.server.worker_pool import open_pool, start_workers_early
 
     config = replace(config, host=HOST, port=PORT)
-    starting = prepare(f"{HOST}:{PORT}", cluster, config, alone=True, prestarted=prestarted)
+    starting = start_workers_early(
+        f"{HOST}:{PORT}", cluster, config, alone=True, prestarted=prestarted
+    )
     try:
-        return _open_session(cluster, config, lambda: workplace(starting, config))
+        return _open_session(cluster, config, lambda: open_pool(starting, config))
     except BaseException:
         starting.close()
         raise
 
 
-def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -> Access:
+def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> Session:
     """Start a node in this process whose workers are elsewhere; the node closes them."""
     from dataclasses import replace
 
@@ -70,16 +77,16 @@ def embed_with(workers: Workplace, cluster: ClusterConfig, config: NodeConfig) -
 
 
 def _open_session(
-    cluster: ClusterConfig, config: NodeConfig, start_workers: Callable[[], Workplace]
-) -> Access:
+    cluster: ClusterConfig, config: NodeConfig, start_workers: Callable[[], NodeWorkers]
+) -> Session:
     from map_reduce.server.node import Node
-    from map_reduce.server.standalone import LoneTransport
-    from map_reduce.session.cluster import Access  # late: for a quick start
+    from map_reduce.server.standalone import StandaloneTransport
+    from map_reduce.session.cluster import Session  # late: for a quick start
     from map_reduce.transport.peers import Peers
 
     workers = start_workers()
     try:
-        transport = LoneTransport()
+        transport = StandaloneTransport()
         node = Node(transport, cluster=cluster, config=config, workers=workers, alone=True)
     except BaseException:
         workers.close()
@@ -87,12 +94,12 @@ def _open_session(
     peers = Peers(
         transport, timeout_s=cluster.request_timeout_s, handler=node.handle, here=node.address
     )
-    return Access(
+    return Session(
         peers=peers,
         entries=[node.address],
         cluster=cluster,
         cluster_id=node.peers.cluster_id,
         closers=[node.close, peers.cut_off],  # the last one first
         node=node,
-        elsewhere=workers.elsewhere is not None,
+        remote=workers.remote is not None,
     )

@@ -14,7 +14,13 @@ from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import CERTS_VARIABLE, credentials, token_path
 from map_reduce.session.cluster import connect
-from map_reduce.session.node_process import START_S_MAX, NodeLaunch, NodeProcess, Output, end_all
+from map_reduce.session.node_process import (
+    START_S_MAX,
+    NodeLaunch,
+    NodeProcess,
+    Output,
+    terminate_all,
+)
 from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.scratch import remove_abandoned
@@ -53,13 +59,13 @@ class LocalCluster:
         self._output = output
         self._metrics = parse_metrics_address(os.environ.get("MR_METRICS_ADDRESS", "").strip())
         try:
-            self.nodes.append(self._launch(0, first_port).await_up())
+            self.nodes.append(self._launch(0, first_port).await_ready())
             rest = [
                 self._launch(number, first_port, self.nodes[0].address)
                 for number in range(1, nodes)
             ]
             for launch in rest:
-                self.nodes.append(launch.await_up())
+                self.nodes.append(launch.await_ready())
             self.cluster_id = self._await_stable_ring()
         except BaseException:
             self.close()
@@ -116,7 +122,7 @@ class LocalCluster:
     def close(self) -> None:
         """Stop all nodes: ask them, wait 1.5 seconds, kill the rest. Returns when all have
         ended."""
-        end_all(self._processes)
+        terminate_all(self._processes)
         remove_abandoned()  # of nodes that were killed
 
     def __enter__(self) -> LocalCluster:

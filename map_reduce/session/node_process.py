@@ -33,7 +33,7 @@ class NodeProcess:
     address: Address
 
 
-def this_program() -> list[str]:
+def program_command() -> list[str]:
     """Return the command that runs ``map-reduce`` of this installation.
 
     ``python -m`` looks in the current folder first. In a clone it would find the source, which can
@@ -68,7 +68,7 @@ class NodeLaunch:
         settings: Mapping[str, str] | None = None,
     ) -> None:
         self._ready, ready_child = os.pipe()
-        command = [*this_program(), "node", "--port", str(port)]
+        command = [*program_command(), "node", "--port", str(port)]
         command += ["--slots", str(slots), "--ready-fd", str(ready_child), "--lifeline"]
         for address in join:
             command += ["--join", str(address)]
@@ -90,7 +90,7 @@ class NodeLaunch:
         finally:
             os.close(ready_child)
 
-    def await_up(self) -> NodeProcess:
+    def await_ready(self) -> NodeProcess:
         """Return the node as soon as it has reported its address. Call this once.
 
         Raises:
@@ -110,7 +110,7 @@ class NodeLaunch:
         return NodeProcess(self.process, Address.parse(line.decode().strip()))
 
 
-def end_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+def terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
     """Ask all processes to end, wait, and kill the rest. Returns when all have ended."""
     for process in processes:
         if process.poll() is None:

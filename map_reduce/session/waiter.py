@@ -7,7 +7,7 @@ import threading
 import time
 
 
-class Hearing:
+class ChangeWaiter:
     """Lets a thread wait for a change: it calls :meth:`listen`, asks the node, and calls
     :meth:`pause`.
 

@@ -32,7 +32,7 @@ from map_reduce.pickling import arrival, classes, markers, process_settings, reb
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import owning_module
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall, Pickler
 from map_reduce.shipping import bytecode, monkeypatches, script
 from map_reduce.shipping.bytecode import inner_code, names_in
@@ -43,7 +43,7 @@ from map_reduce.shipping.process_objects import (
     reseed_generator,
 )
 from map_reduce.util import environment
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
     from map_reduce.pickling import state, unsent
     from map_reduce.shipping import snapshot
 else:
-    snapshot = Late("map_reduce.shipping.snapshot")
-    state = Late("map_reduce.pickling.state")
-    unsent = Late("map_reduce.pickling.unsent")
-    machinery = Late("cloudpickle.cloudpickle")
+    snapshot = LazyModule("map_reduce.shipping.snapshot")
+    state = LazyModule("map_reduce.pickling.state")
+    unsent = LazyModule("map_reduce.pickling.unsent")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 
 _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
@@ -127,12 +127,14 @@ def _build_pickle(value: Any, builder: BundleBuilder, private: bool) -> bytes:
     pickled = builder.pickle_functions(value)
     bundle = builder.build(private)
     if not builder.sharing:
-        return _begun_by(pickle.dumps(bundle, PROTOCOL), pickled)
+        return _prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled)
     pickled = builder.pickle_with_shared_objects(value)
-    return _begun_by(pickle.dumps(bundle, PROTOCOL), pickled, arrival.arrive_sharing)
+    return _prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled, arrival.arrive_sharing)
 
 
-def _begun_by(bundle: bytes, pickled: bytes, arrive: Callable[..., None] = arrival.arrive) -> bytes:
+def _prepend_bundle(
+    bundle: bytes, pickled: bytes, arrive: Callable[..., None] = arrival.arrive
+) -> bytes:
     """Return a pickle that calls ``arrive(bundle)``, drops the result, and goes on as ``pickled``.
 
     Nothing in the first part is memoized, so the memo numbers in the second part stay right.
@@ -255,7 +257,7 @@ class BundleBuilder:
         """Return a pickler that notes what it sends by name."""
         return _TrackingPickler(file, self, "")
 
-    def build(self, private: bool) -> arrival.Cargo:
+    def build(self, private: bool) -> arrival.CodeBundle:
         """Return everything that the pickled values need."""
         main = vars(sys.modules["__main__"])
         rest = self._earlier_classes(main) if self._chained else []
@@ -263,7 +265,7 @@ class BundleBuilder:
         rest += self._pickle_main_globals(main) if self._main_by_name else ()
         for (module, *path), value in monkeypatches.changed_by_script():
             self._add_change(module, path, value)
-        settings = process_settings.settings_taken(self.pickle_value)
+        settings = process_settings.capture_settings(self.pickle_value)
         self._walk_all()
         for (module, *path), value in self._sources.added_attributes():
             self._add_change(module, path, value)
@@ -273,14 +275,14 @@ class BundleBuilder:
         if paths := self._sources.stream_paths():  # workers cannot find them in compressed code
             settings["stream_paths"] = paths
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
-        return arrival.Cargo(
+        return arrival.CodeBundle(
             {name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
             {file: sorted(pieces.items()) for file, pieces in self._lines.items()},
             settings,
             self._sources.collect(self._contents),
             {},
             rest,
-            environment.variables_taken(whole=private),
+            environment.collect_variables(whole=private),
             private,
             self._installed,
             modules_state,
@@ -352,7 +354,7 @@ class BundleBuilder:
         for package in self._sources.loaded():
             for name, value in [*vars(package).items()] if "__path__" in vars(package) else ():
                 is_inside = sys.modules.get(f"{package.__name__}.{name}") is value
-                if is_inside and is_own(value) and (name in names or is_any):
+                if is_inside and is_user_module(value) and (name in names or is_any):
                     yield value
 
     def _state(self) -> state.ModulesState | None:
@@ -391,7 +393,7 @@ class BundleBuilder:
         for name, value in [*main.items()]:
             if not name.startswith("__"):
                 kind = type(value).__module__
-                is_common = kind in sys.stdlib_module_names or is_own(sys.modules.get(kind))
+                is_common = kind in sys.stdlib_module_names or is_user_module(sys.modules.get(kind))
                 if is_common and not isinstance(value, type | types.ModuleType):
                     together[name] = value
                 else:
@@ -438,7 +440,7 @@ class BundleBuilder:
             for name in self._sources.require_imports(code, package):
                 self.add_used_module(sys.modules.get(name), code)
             for name in names_in(code) & namespace.keys():
-                if _is_module(namespace[name]) and not is_own(namespace[name]):
+                if _is_module(namespace[name]) and not is_user_module(namespace[name]):
                     self.add_used_module(namespace[name], code)
             if namespace.get("__name__") in MAIN_NAMES and not _ANY_GLOBAL.isdisjoint(
                 code.co_names
@@ -456,7 +458,7 @@ class BundleBuilder:
             return
         if not self._is_new((value.__name__, code)):
             return
-        if not is_own(value):
+        if not is_user_module(value):
             for (module, *path), replacement in monkeypatches.replaced_attributes(value, code):
                 self._add_change(module, path, replacement)
         elif id(sys.modules.get(value.__name__)) == id(value):  # others are sent by value
@@ -573,7 +575,7 @@ def _own_modules() -> list[types.ModuleType]:
     own = []
     for name, module in [*sys.modules.items()]:
         if _INSTALLED.get(name) is not module:
-            if is_own(module):
+            if is_user_module(module):
                 own.append(module)
             else:
                 _INSTALLED[name] = module
@@ -591,7 +593,7 @@ def _has_identity(value: Any) -> bool:
     if kind in _CONTAINERS or kind.__module__ in _NEVER_COPIED:
         return True
     owner = sys.modules.get(kind.__module__)
-    return is_own(owner) and not isinstance(value, type | enum.Enum)
+    return is_user_module(owner) and not isinstance(value, type | enum.Enum)
 
 
 def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
@@ -618,7 +620,7 @@ class _TrackingPickler(Pickler):
             return reducer(value)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
             owner = sys.modules.get(kind.__module__)
-            if is_own(owner) or self._builder.shared is None:
+            if is_user_module(owner) or self._builder.shared is None:
                 return reduce_thread_local(value)
         if issubclass(kind, tuple) and hasattr(kind, "_make"):
             owners = [type(part) is dict and owning_module(part) for part in value]
@@ -667,7 +669,7 @@ class _TrackingPickler(Pickler):
         return importlib.import_module, (module.__name__,)
 
     def namespace(self, globals_: Mapping[str, Any], owner: types.ModuleType | None) -> Any:
-        if owner is None or owner.__name__ in MAIN_NAMES or not is_own(owner):
+        if owner is None or owner.__name__ in MAIN_NAMES or not is_user_module(owner):
             return super().namespace(globals_, owner)
         self._builder.add_source(owner.__name__)
         return DeferredCall(rebuild.import_namespace, (owner.__name__,))
@@ -685,7 +687,7 @@ class _TrackingPickler(Pickler):
             with contextlib.suppress(ValueError):  # the cell is not filled yet
                 self._builder.add_used_module(cell.cell_contents, code)
         values = super().used_globals(function, owner, annotations)
-        if owner is not None and owner.__name__ not in MAIN_NAMES and is_own(owner):
+        if owner is not None and owner.__name__ not in MAIN_NAMES and is_user_module(owner):
             for name in values:
                 self._builder.add_global(owner, name)
             return {}

@@ -74,10 +74,10 @@ def _pickle_or_explain(job: Job, dumps: Callable[[Any], bytes]) -> bytes:
 
 
 def _mark_sums(map: Any, reduce: Any, combine: Any, *others: Any) -> tuple[Any, ...]:
-    return map, recognised(reduce), recognised(combine), *others
+    return map, recognise_sum(reduce), recognise_sum(combine), *others
 
 
-def recognised(function: Any) -> Any:
+def recognise_sum(function: Any) -> Any:
     """Return the function; as a PlainSum if it is ``def f(key, values): return sum(values)``, with
     any names.
 

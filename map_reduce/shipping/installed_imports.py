@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY, is_own
+from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY, is_user_module
 from map_reduce.util import environment
 
 FEW_MODULES, MANY_MODULES = 20, 700
@@ -23,9 +23,9 @@ def digest_of_imports() -> bytes:
     ]
     if len(others) < FEW_MODULES:
         return b""
-    own = {root for root in {*others} if is_own(sys.modules.get(root))}
+    own = {root for root in {*others} if is_user_module(sys.modules.get(root))}
     packages = {*others} - own
-    variables = environment.variables_taken(whole=False)
+    variables = environment.collect_variables(whole=False)
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
@@ -40,7 +40,7 @@ def slow_imports(functions: bytes) -> bytes:
         root: count
         for root, count in large.items()
         if root not in _ALWAYS_IMPORTED
-        and not is_own(sys.modules.get(root))
+        and not is_user_module(sys.modules.get(root))
         and root.encode() in functions
     }
     return " ".join(sorted(named)).encode() if sum(named.values()) >= MANY_MODULES else b""

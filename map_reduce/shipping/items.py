@@ -21,7 +21,7 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.unpicklable import find_unpicklable
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from map_reduce.pickling import state
 else:
-    state = Late("map_reduce.pickling.state")
-    machinery = Late("cloudpickle.cloudpickle")
+    state = LazyModule("map_reduce.pickling.state")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 _CLASS_FACTORIES = (
     classes.make_class,

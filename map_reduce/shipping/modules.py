@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from map_reduce.pickling.constants import STREAM_PATHS
 from map_reduce.pickling.introspection import unwrap
 from map_reduce.pickling.module_loader import ModuleSource
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own, is_own_file, package_folders
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_file, is_user_module, package_folders
 from map_reduce.shipping.bytecode import (
     AttributePath,
     ImportStatement,
@@ -134,7 +134,7 @@ class ModuleSources:
                 return
             file, folders = spec.origin, spec.submodule_search_locations
         else:
-            if not is_own(module):
+            if not is_user_module(module):
                 return
             spec = module.__spec__
             file, folders = getattr(module, "__file__", None), package_folders(module) or None
@@ -185,10 +185,10 @@ def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
 
 def _is_own_spec(spec: importlib.machinery.ModuleSpec) -> bool:
     if spec.has_location:
-        return spec.origin is not None and is_own_file(spec.name, spec.origin)
+        return spec.origin is not None and is_user_file(spec.name, spec.origin)
     folders = spec.submodule_search_locations or ()  # none: a built-in module
     return bool(folders) and all(
-        is_own_file(spec.name, os.path.join(folder, "__init__.py")) for folder in folders
+        is_user_file(spec.name, os.path.join(folder, "__init__.py")) for folder in folders
     )
 
 

@@ -43,7 +43,7 @@ from typing import Any
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import dispatch_implementations, owning_module
-from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_own
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.shipping.bytecode import (
     ALIASES,
@@ -60,14 +60,14 @@ from map_reduce.shipping.bytecode import (
     string_constants,
 )
 from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     import inspect
 else:
-    inspect = Late("inspect")
+    inspect = LazyModule("inspect")
 
 
 _PROCESS_MODULES = frozenset(
@@ -273,7 +273,7 @@ def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[Attribu
     classes, and those that such functions name which it calls."""
     owner = owning_module(getattr(function, "__globals__", {}))
     code = getattr(function, "__code__", None)
-    if owner is None or code is None or not depth or is_own(owner):
+    if owner is None or code is None or not depth or is_user_module(owner):
         return
     used = frozenset(code.co_names)
     holders: list[Any] = [owner, *(vars(owner).get(name) for name in used)]
@@ -285,7 +285,7 @@ def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[Attribu
             yield from _user_registrations(place, holder)
         else:
             continue
-        if _is_excluded(place[0]) or is_own(sys.modules.get(place[0])):
+        if _is_excluded(place[0]) or is_user_module(sys.modules.get(place[0])):
             continue
         for name in used & vars(holder).keys():
             value = vars(holder)[name]
@@ -370,11 +370,13 @@ def _is_user_object(value: Any) -> bool:
     if issubclass(type(value), classmethod | staticmethod):
         value = value.__func__
     if issubclass(type(value), types.FunctionType):
-        return is_own(owning_module(value.__globals__))  # functools.wraps changes __module__
+        return is_user_module(
+            owning_module(value.__globals__)
+        )  # functools.wraps changes __module__
     if issubclass(type(value), type):
-        return is_own(sys.modules.get(value.__module__ or ""))
+        return is_user_module(sys.modules.get(value.__module__ or ""))
     kind = type(value).__module__
-    return kind == "unittest.mock" or is_own(sys.modules.get(kind))
+    return kind == "unittest.mock" or is_user_module(sys.modules.get(kind))
 
 
 def _user_registrations(place: AttributePath, kind: type) -> Iterator[tuple[AttributePath, Any]]:
@@ -430,7 +432,7 @@ def _resolve_path(
         and path[-1] not in _INTERPRETER_ATTRIBUTES
     ):
         return None
-    if is_own(module) and use != SETS:
+    if is_user_module(module) and use != SETS:
         return None
     for number, name in enumerate(path[1:], 2):
         try:
@@ -439,13 +441,15 @@ def _resolve_path(
             return None
         if value is MISSING:
             is_deleted = (
-                use == SETS and number == len(path) and not is_own(sys.modules.get(place[0]))
+                use == SETS
+                and number == len(path)
+                and not is_user_module(sys.modules.get(place[0]))
             )
             return ((*place, name), MISSING) if is_deleted else None
         place = (value.__name__,) if issubclass(type(value), types.ModuleType) else (*place, name)
         if issubclass(type(value), staticmethod | classmethod):
             break
-    return None if is_own(sys.modules.get(place[0])) else (place, value)
+    return None if is_user_module(sys.modules.get(place[0])) else (place, value)
 
 
 def _get_attribute(owner: Any, name: str, is_set: bool, is_last: bool) -> Any:

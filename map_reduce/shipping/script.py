@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.module_loader import FUTURE_FLAGS
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.shipping.bytecode import (
     OPTIMIZED,
     SETS,
@@ -23,7 +23,7 @@ from map_reduce.shipping.bytecode import (
     iter_scopes,
     names_in,
 )
-from map_reduce.util.gc_pause import frame_of
+from map_reduce.util.gc_pause import get_thread_frame
 
 CONSOLE_STATEMENTS_MAX = 500
 
@@ -32,7 +32,7 @@ def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
     """Yield the code of the script while it runs, or of a notebook's cells."""
     texts = map(str, notebook_cells(main) or _console_history())
     yield from (code for text in texts if (code := _compile_cell(text)) is not None)
-    frame = frame_of(threading.main_thread().ident or 0)
+    frame = get_thread_frame(threading.main_thread().ident or 0)
     while frame is not None:
         if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
             yield frame.f_code
@@ -139,7 +139,7 @@ def imported_functions(
         modules.update(item.name for part in inner_code(code) for item in find_imports(part))
     for name in modules - MAIN_NAMES:
         module = sys.modules.get(name or "")
-        if module is not None and is_own(module):
+        if module is not None and is_user_module(module):
             for value in [*vars(module).values()]:
                 if issubclass(type(value), types.FunctionType) and value.__module__ == name:
                     yield vars(module), value.__code__
@@ -201,4 +201,6 @@ def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
             named.add(value.__module__)
     roots = {str(name).partition(".")[0] for name in named} - MAIN_NAMES
     loaded = [*sys.modules.items()]
-    return [item for name, item in loaded if name.partition(".")[0] in roots and is_own(item)]
+    return [
+        item for name, item in loaded if name.partition(".")[0] in roots and is_user_module(item)
+    ]

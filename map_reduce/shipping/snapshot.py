@@ -25,17 +25,17 @@ from map_reduce.pickling.introspection import (
     owning_module,
 )
 from map_reduce.pickling.markers import ATOMS
-from map_reduce.pickling.ownership import MAIN_NAMES, is_own
+from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import Pickler, replaced_original
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
 from map_reduce.shipping.bytecode import inner_code, names_in
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 else:
-    machinery = Late("cloudpickle.cloudpickle")
+    machinery = LazyModule("cloudpickle.cloudpickle")
 
 ENTRIES_MAX = 100
 """The entries of a larger container are pickled together, which is faster than a node for each."""
@@ -318,13 +318,15 @@ class Snapshot:
         """Return the module and name of an object that workers get from an installed module."""
         kind = type(value)
         if issubclass(kind, types.ModuleType):
-            is_named = sys.modules.get(value.__name__) is value and not is_own(value)
+            is_named = sys.modules.get(value.__name__) is value and not is_user_module(value)
             return (value.__name__, "") if is_named else None
         if issubclass(kind, type | types.FunctionType):
             named = locate(value)
-            if named is None or is_own(named[0]) or is_sent_by_value(named[0]):
+            if named is None or is_user_module(named[0]) or is_sent_by_value(named[0]):
                 return None
-            is_users = kind is types.FunctionType and is_own(owning_module(value.__globals__))
+            is_users = kind is types.FunctionType and is_user_module(
+                owning_module(value.__globals__)
+            )
             return None if is_users else (named[0].__name__, named[1])
         home = self._installed.get(id(value))
         is_proxy = hasattr(kind, "__getattr__") and not ownership.is_user_class(kind)
@@ -353,7 +355,7 @@ class Snapshot:
             is_foreign = kind is types.MethodType and not ownership.is_user_class(
                 type(value.__self__)
             )
-            is_foreign |= hasattr(kind, "cache_info") and not is_own(
+            is_foreign |= hasattr(kind, "cache_info") and not is_user_module(
                 sys.modules.get(value.__module__)
             )
             return state.PICKLED if is_large or is_foreign else state.COMPOSED
@@ -375,7 +377,7 @@ class Snapshot:
         owner = owning_module(function.__globals__)
         if owner is None or function.__module__ in MAIN_NAMES or replaced_original(function):
             return state.PICKLED
-        if not is_own(owner):  # a decorator of an installed package has made it
+        if not is_user_module(owner):  # a decorator of an installed package has made it
             return state.FUNCTION
         if not self._is_imported(owner):
             return state.PICKLED
@@ -383,7 +385,7 @@ class Snapshot:
         return state.FUNCTION
 
     def _is_imported(self, module: types.ModuleType | None) -> bool:
-        if module is None or module.__name__ in MAIN_NAMES or not is_own(module):
+        if module is None or module.__name__ in MAIN_NAMES or not is_user_module(module):
             return False
         return self._collector.add_source(module.__name__)
 
@@ -530,7 +532,7 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
             module = owning_module(function.__globals__)
             if module is None or (is_generated and module.__name__ not in MAIN_NAMES):
                 return True
-            return not is_own(module) and (
+            return not is_user_module(module) and (
                 module.__name__.partition(".")[0] in packages or name.startswith("__")
             )
         if name.startswith("__"):
@@ -540,7 +542,7 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
         if issubclass(owner, enum.Enum) and name.startswith("_") and name.endswith("_"):
             return True
         if kind is property:
-            return bool(packages) and not is_own(
+            return bool(packages) and not is_user_module(
                 owning_module(getattr(value.fget, "__globals__", {}))
             )
         is_sent = kind in state.COMPOSITIONS or kind.__module__ == "functools"

@@ -18,7 +18,7 @@ from map_reduce.errors import shortened, shown
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 else:
-    inspect = Late("inspect")
+    inspect = LazyModule("inspect")
 
 
 STEPS_MAX = 20

@@ -29,7 +29,7 @@ from typing import Any
 
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import unwrap
-from map_reduce.pickling.ownership import is_own
+from map_reduce.pickling.ownership import is_user_module
 from map_reduce.shipping.bytecode import inner_code
 
 _LIFECYCLE_METHODS = frozenset(
@@ -159,7 +159,9 @@ def _names_used(kind: type, functions: Sequence[types.FunctionType]) -> set[str]
 def _special_methods(kind: type) -> Iterator[types.FunctionType]:
     """Yield the methods that Python calls by itself."""
     for base in kind.__mro__:
-        others = _LIFECYCLE_METHODS if is_own(sys.modules.get(base.__module__)) else _NOT_CALLED
+        others = (
+            _LIFECYCLE_METHODS if is_user_module(sys.modules.get(base.__module__)) else _NOT_CALLED
+        )
         for name, member in vars(base).items():
             if name.startswith("__") and name not in others:
                 yield from member_functions(member)

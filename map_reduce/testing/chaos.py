@@ -25,7 +25,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.ring.lookup import lookup
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.transport.peers import perform
 
@@ -73,7 +73,7 @@ class ChaosResult:
 class _BlockWriter:
     """A client that stores blocks one after another, despite all faults."""
 
-    def __init__(self, access: Access, draw: random.Random) -> None:
+    def __init__(self, access: Session, draw: random.Random) -> None:
         self._access = access
         self._draw = draw
         self._stop = threading.Event()
@@ -167,7 +167,7 @@ def _replace(cluster: ChaosCluster) -> None:
     cluster.add()
 
 
-def check_lookups(cluster: ChaosCluster, access: Access) -> int:
+def check_lookups(cluster: ChaosCluster, access: Session) -> int:
     """Look up places through each node; return the number of lookups.
 
     Raises:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
-from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Place
@@ -23,7 +23,7 @@ POLL_S = 0.002
 START_S_MAX = 60.0
 
 
-class Bootstrap(NamedTuple):
+class BootstrapResult(NamedTuple):
     """The outcome; ``refusals`` are the last lines that refused nodes wrote."""
 
     joined: int
@@ -39,7 +39,7 @@ class Bootstrap(NamedTuple):
 
 def start_while_the_seed_dies(
     cluster: ChaosCluster, nodes: int, known: int, timeout_s: float = 60.0
-) -> Bootstrap:
+) -> BootstrapResult:
     """Start ``nodes`` nodes that join a cluster of one; kill that one when it knows ``known`` of
     them.
 
@@ -66,7 +66,7 @@ def start_while_the_seed_dies(
     if any("map-reduce: " not in line for line in refusals):
         raise ClusterError("a node ended without saying why:\n" + "\n".join(refusals))
     if not added:
-        return Bootstrap(0, refusals, False)
+        return BootstrapResult(0, refusals, False)
     report = cluster.await_report(
         lambda report: cluster.is_whole(report) or _all_are_cut_off(report),
         "one ideal ring, or nobody who serves",
@@ -74,8 +74,8 @@ def start_while_the_seed_dies(
     )
     for node in cluster.running:  # also nodes that the first one does not know
         if not any(place.member.address == node.address for place in report.census.places):
-            raise ClusterError(f"{node.address} is in another ring:\n{report_text(report)}")
-    return Bootstrap(len(added), refusals, cluster.is_whole(report))
+            raise ClusterError(f"{node.address} is in another ring:\n{format_ring_report(report)}")
+    return BootstrapResult(len(added), refusals, cluster.is_whole(report))
 
 
 def _all_are_cut_off(report: RingReport) -> bool:

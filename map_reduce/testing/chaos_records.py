@@ -24,12 +24,12 @@ from dataclasses import dataclass, field
 
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.paxos import Settled
+from map_reduce.records.paxos import ChangeOutcome
 from map_reduce.records.record import Birth, Record
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.testing.chaos import AWAY_MAX
 from map_reduce.testing.cluster import ChaosCluster
-from map_reduce.testing.linearizability import NEVER, Operation, explain
+from map_reduce.testing.linearizability import NEVER, Operation, find_violation
 
 SETTINGS = {
     "MR_DHT_REPLICATION_SIZE": "3",
@@ -106,7 +106,7 @@ def records_under_chaos(
     return result
 
 
-def _create_record(access: Access, number: int) -> Record:
+def _create_record(access: Session, number: int) -> Record:
     """Create a record with members from the ring."""
     nonce = time.time_ns().to_bytes(16, "big")
     members = access.records.choose_members(identifier_of(f"record {number}"))
@@ -197,7 +197,7 @@ def _if_equal(old: int, new: int) -> Callable[[int], int | None]:
 
 
 def _completed_operation(
-    kind: str, arguments: tuple[int, ...], called: int, outcome: Settled
+    kind: str, arguments: tuple[int, ...], called: int, outcome: ChangeOutcome
 ) -> Operation:
     result: int | bool = outcome.changed if kind == "cas" else _number(outcome.state.value)
     place = 2 * outcome.state.version + int(not outcome.changed)
@@ -210,7 +210,7 @@ def _number(value: bytes | None) -> int:
 
 def _inject_faults(
     cluster: ChaosCluster,
-    watcher: Access,
+    watcher: Session,
     records: Sequence[Record],
     until_s: float,
     result: RecordChaosResult,
@@ -240,7 +240,7 @@ def _inject_faults(
         result.faults[kind] += 1
 
 
-def _await_repair(cluster: ChaosCluster, watcher: Access, records: Sequence[Record]) -> None:
+def _await_repair(cluster: ChaosCluster, watcher: Session, records: Sequence[Record]) -> None:
     """Restart all nodes, and wait until no record has a lost member any more.
 
     Raises:
@@ -258,14 +258,16 @@ def _await_repair(cluster: ChaosCluster, watcher: Access, records: Sequence[Reco
             time.sleep(0.1)
 
 
-def _repair_problem(watcher: Access, record: Record) -> str | None:
+def _repair_problem(watcher: Session, record: Record) -> str | None:
     """Return why the record still needs repair, or None."""
     try:
         watcher.members()
         state = watcher.records.read(record, within_s=WITHIN_S)
     except (Unreachable, NoNodeError) as error:
         return str(error)
-    responders = watcher.records.sights([replica for config in state.configs for replica in config])
+    responders = watcher.records.probe_replicas(
+        [replica for config in state.configs for replica in config]
+    )
     lost = [
         str(replica)
         for config in state.configs
@@ -280,7 +282,7 @@ def _repair_problem(watcher: Access, record: Record) -> str | None:
 def _check_history(
     cluster: ChaosCluster,
     record: Record,
-    watcher: Access,
+    watcher: Session,
     history: Sequence[tuple[Record, Operation]],
 ) -> None:
     """Raises ClusterError if the record's history is not linearizable, or the record is lost."""
@@ -291,5 +293,5 @@ def _check_history(
             state = access.records.read(record)
             now, value = time.monotonic_ns(), _number(state.value)
             operations.append(Operation("read", (), called, now, value, 2 * state.version + 1))
-    if (problem := explain(operations)) is not None:
+    if (problem := find_violation(operations)) is not None:
         raise ClusterError(f"record {record.name}: {problem}")

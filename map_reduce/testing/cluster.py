@@ -20,14 +20,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from map_reduce.client.cluster.ring_formatting import report_text
-from map_reduce.client.cluster.ring_report import RingReport, report_of_ring
+from map_reduce.client.cluster.ring_formatting import format_ring_report
+from map_reduce.client.cluster.ring_report import RingReport, collect_ring_report
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
-from map_reduce.session.cluster import Access, connect
-from map_reduce.session.node_process import NodeLaunch, NodeProcess, end_all
+from map_reduce.session.cluster import Session, connect
+from map_reduce.session.node_process import NodeLaunch, NodeProcess, terminate_all
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.scratch import remove_abandoned
 
@@ -166,7 +166,7 @@ class ChaosCluster:
             raise NoNodeError("no node of this cluster runs")
         return ServerInterface(addresses[0], quiet=True)
 
-    def access(self) -> Access:
+    def access(self) -> Session:
         """Return a client's access to the cluster; the caller closes it. Raises NoNodeError."""
         transport = PyroTransport(credentials())
         try:
@@ -325,7 +325,7 @@ class ChaosCluster:
     def report(self) -> RingReport:
         """Ask all running nodes for the state of the ring. Raises NoNodeError, ClusterError."""
         with self.access() as access:
-            return report_of_ring(access, [node.address for node in self.running])
+            return collect_ring_report(access, [node.address for node in self.running])
 
     def await_whole(self, timeout_s: float = 60.0) -> RingReport:
         """Wait until the ring consists of exactly the running nodes, and return its state.
@@ -370,7 +370,7 @@ class ChaosCluster:
             else:
                 if holds(report):
                     return report
-                last = report_text(report)
+                last = format_ring_report(report)
             if time.monotonic() > deadline_s:
                 raise ClusterError(f"not within {timeout_s:g} s: {condition}\n{last}{self.told()}")
             time.sleep(POLL_S)
@@ -396,7 +396,7 @@ class ChaosCluster:
             timer.cancel()
             timer.join()
         self.resume()
-        end_all(self._processes)
+        terminate_all(self._processes)
         self._log.close()
         shutil.rmtree(self._folder, ignore_errors=True)
         remove_abandoned()
@@ -421,7 +421,7 @@ class ChaosCluster:
 
     def _await(self, launch: NodeLaunch) -> NodeProcess:
         try:
-            return launch.await_up()
+            return launch.await_ready()
         except NoNodeError as error:
             lines = self.log_path.read_text(errors="replace").splitlines()[-LOG_LINES:]
             raise NoNodeError("\n".join([f"{error}; the nodes' last lines:", *lines])) from error

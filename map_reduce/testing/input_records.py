@@ -8,14 +8,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.client.inputs.dataset import InRing
-from map_reduce.client.inputs.describe import as_several, held, read_input
-from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
-from map_reduce.client.inputs.item_splits import lasting
+from map_reduce.client.inputs.dataset import StoredInput
+from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
+from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.table_warnings import warn_of_odd_rows
+from map_reduce.client.inputs.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
-from map_reduce.execution.batches import batches_of, origin_of
+from map_reduce.execution.batches import read_batches, record_origin
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.shipping.items import pickle_items, unpickle
 
@@ -40,10 +40,13 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
         MapReduceError: the input is a job that has failed, or its data cannot be fetched.
     """
     with ExitStack() as stack:
-        for part in held(data):
+        for part in pin_inputs(data):
             stack.callback(part.let_go)
-        parts = as_several(data)
-        sources = [one.as_source() if isinstance(one, InRing) else read_input(one) for one in parts]
+        parts = list_inputs(data)
+        sources = [
+            one.as_source() if isinstance(one, StoredInput) else describe_input(one)
+            for one in parts
+        ]
         for part, source in zip(parts, sources, strict=True):
             if isinstance(source, ItemInput):
                 yield from _read_items(source, keep)
@@ -54,21 +57,21 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
 
 
 def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:
-    items = lasting(source.records) if keep and not source.lasts else source.records
+    items = stable_items(source.records) if keep and not source.is_stable else source.records
     for index, item in enumerate(items):
         key, value = item if source.keyed else (index, item)
         yield InputRecord(key, value, Origin("", index))
 
 
 def _read_files(files: FileInput) -> Iterator[InputRecord]:
-    warn_of_odd_rows(files)
+    warn_of_non_data_rows(files)
     if not files.pipes:
-        for split in file_plan(files, slots=1).splits:
+        for split in plan_file_splits(files, slots=1).splits:
             yield from _read_split(split, None)
         return
     with tempfile.TemporaryDirectory(prefix="map-reduce-input-") as folder:
         path = Path(folder, "block")
-        for block in file_blocks(files, slots=1):
+        for block in read_file_blocks(files, slots=1):
             assert isinstance(block, TextBlock), "unreadable files raise an error"
             ref = BlockRef(path.name, path.write_bytes(block.data), b"")
             text = BlockText(ref, block.path, block.start, block.first_line, block.format)
@@ -83,9 +86,9 @@ def _read_ring(source: RingInput, fetch: Callable[[BlockRef, Path], Path]) -> It
 
 
 def _read_split(split: Split, block: Path | None) -> Iterator[InputRecord]:
-    for batch in batches_of(split, block):
+    for batch in read_batches(split, block):
         for index, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
-            yield InputRecord(key, value, origin_of(split, batch, index))
+            yield InputRecord(key, value, record_origin(split, batch, index))
 
 
 SentRecord = tuple[Any, Any, str, int | None]

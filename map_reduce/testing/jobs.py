@@ -20,15 +20,15 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.client.inputs.describe import as_several, read_input
+from map_reduce.client.inputs.describe import describe_input, list_inputs
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.counters import Origin, telling
+from map_reduce.counters import Origin, providing_origins
 from map_reduce.errors import MapReduceError
 from map_reduce.files import Files
 from map_reduce.job import MapFunction, ReduceFunction
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.input_records import SentRecord, copy_records, read_records
-from map_reduce.testing.sequential_run import difference, run_loop
+from map_reduce.testing.sequential_run import describe_difference, run_loop
 
 REST_S = (0.1, 1.0)
 """Pause between two faults."""
@@ -95,7 +95,7 @@ def run_under_chaos(
             except MapReduceError as error:
                 problem = f"the job ended with {type(error).__name__}: {error}"
         if not problem and result != expected:
-            problem = "the answer is not that of the sequential run: " + difference(
+            problem = "the answer is not that of the sequential run: " + describe_difference(
                 result, expected
             )
         problem = problem or injector.problem
@@ -107,18 +107,18 @@ def run_under_chaos(
 
 def _are_files(data: Any) -> bool:
     """Return whether the input consists of files that nodes can read a second time."""
-    parts = as_several(data)
+    parts = list_inputs(data)
     if not all(isinstance(part, str | os.PathLike | Files) for part in parts):
         return False
     return all(
-        isinstance(files := read_input(part), FileInput) and not files.pipes for part in parts
+        isinstance(files := describe_input(part), FileInput) and not files.pipes for part in parts
     )
 
 
 def _map_record(map: MapFunction, index: int, record: SentRecord) -> list[Any]:
     """Call map for a record of :func:`copy_records` that was sent as an item."""
     key, value, file, number = record
-    with telling(lambda: Origin(file, number)):
+    with providing_origins(lambda: Origin(file, number)):
         return list(map(key, value))
 
 

@@ -54,7 +54,7 @@ class Operation:
         return f"{self.kind}({arguments}) = {self.result}, {self.called} to {self.returned}"
 
 
-def after(value: int, operation: Operation) -> int | None:
+def apply_operation(value: int, operation: Operation) -> int | None:
     """Return the value after the operation; None if ``value`` does not lead to its result."""
     known = operation.returned != NEVER
     arguments, result = operation.arguments, operation.result
@@ -73,7 +73,7 @@ def after(value: int, operation: Operation) -> int | None:
             return value if not known or result == value else None
 
 
-def explain(history: Sequence[Operation]) -> str | None:
+def find_violation(history: Sequence[Operation]) -> str | None:
     """Return None if the history is linearizable; otherwise describe where the best order gets
     stuck."""
     operations = sorted(history, key=lambda o: (o.called, o.returned))
@@ -105,7 +105,7 @@ def _steps(operations: Sequence[Operation], done: int, value: int) -> list[tuple
     steps = []
     for index in _next(operations, done):
         operation = operations[index]
-        following = after(value, operation)
+        following = apply_operation(value, operation)
         if operation.returned == NEVER:
             kind = (operation.kind, operation.arguments)
             if following == value or kind in alike:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from typing import Any
 
-from map_reduce.counters import telling
+from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.util.ordering import in_order
@@ -54,7 +54,7 @@ def run_loop(
     """Map, group and reduce the records in this thread; see :func:`sequential`."""
     groups: dict[Any, list[Any]] = {}
     origin = None
-    with telling(lambda: origin):
+    with providing_origins(lambda: origin):
         for record in records:
             origin = record.origin
             for k, v in map(record.key, record.value):
@@ -67,7 +67,7 @@ def run_loop(
     return {k: reduce(k, groups[k]) for k in (in_order(groups) if sort else groups)}
 
 
-def difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:
+def describe_difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:
     """Describe the missing, surplus and wrong keys, with some of their names."""
     absent = [key for key in expected if key not in result]
     surplus = [key for key in result if key not in expected]

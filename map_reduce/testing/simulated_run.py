@@ -27,9 +27,9 @@ from map_reduce.messages import InlineItems
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.input_records import copy_records, read_records
-from map_reduce.testing.sequential_run import difference, run_loop
+from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.testing.simulator.plan import JobPlan, draw_plan, shrink
-from map_reduce.testing.simulator.run import JobVerdict, carry_out
+from map_reduce.testing.simulator.run import JobVerdict, run_job_plan
 from map_reduce.testing.simulator.work import UserWork
 
 
@@ -116,7 +116,7 @@ class _SimulatedJob:
     def run(self, plan: JobPlan) -> JobVerdict:
         with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder:
             load = partial(unpickle, self._functions)
-            return carry_out(plan, UserWork(load, self._cut, self._judge, Path(folder)))
+            return run_job_plan(plan, UserWork(load, self._cut, self._judge, Path(folder)))
 
     def _cut(self, splits: int) -> Sequence[InlineItems]:
         if splits not in self._cuts:
@@ -135,12 +135,12 @@ class _SimulatedJob:
             keys, values = unpickle(part)
             result.update(zip(keys, values, strict=True))
         if result != self.expected:
-            differences = difference(result, self.expected)
+            differences = describe_difference(result, self.expected)
             return f"the answer is not that of the sequential run: {differences}"
         if self._sorts and repr(list(result)) != repr(list(self.expected)):
             return "the results are not in the order of keys"
         if self._counters is not None and counters != self._counters:
-            differences = difference(counters, self._counters)
+            differences = describe_difference(counters, self._counters)
             return f"the counters are not those of the sequential run: {differences}"
         return None
 

@@ -20,13 +20,13 @@ from pathlib import Path
 
 from map_reduce.errors import ConfigError
 from map_reduce.transport.certificates import (
-    Holder,
-    Pair,
-    holder_of,
+    CertificateAndKey,
+    CertificateHolder,
     is_issued_by,
     issue,
     new_authority,
     now,
+    read_holder,
 )
 from map_reduce.transport.credentials import (
     AUTHORITIES_NAME,
@@ -104,11 +104,11 @@ def renew_due(folder: Path, within_days: float, days: int) -> list[Path]:
     return renewed
 
 
-def _read_holder(member: Path) -> Holder:
+def _read_holder(member: Path) -> CertificateHolder:
     path = member / CERTIFICATE_NAME
     check_file(path, private=False)
     try:
-        return holder_of(path.read_bytes())
+        return read_holder(path.read_bytes())
     except ConfigError as error:
         raise ConfigError(f"{path} cannot be renewed: {error}") from error
 
@@ -142,7 +142,7 @@ def finish_roll_over(folder: Path) -> list[Path]:
     return _distribute_authorities(folder, trusted)
 
 
-def not_renewed(folder: Path) -> list[Path]:
+def find_outdated_folders(folder: Path) -> list[Path]:
     """Return the folders whose certificates are of an earlier authority."""
     authority = _read_authority_certificates(folder)[0]
     return [
@@ -174,10 +174,10 @@ def _read_authority_certificates(folder: Path) -> list[bytes]:
     return [part + END_OF_CERTIFICATE for part in parts if part.strip()]
 
 
-def _read_authority(folder: Path) -> Pair:
+def _read_authority(folder: Path) -> CertificateAndKey:
     certificate = _read_authority_certificates(folder)[0]
     check_file(folder / AUTHORITY_KEY_NAME, private=True)
-    return Pair(certificate, (folder / AUTHORITY_KEY_NAME).read_bytes())
+    return CertificateAndKey(certificate, (folder / AUTHORITY_KEY_NAME).read_bytes())
 
 
 def _make_folder(folder: Path) -> None:

@@ -1,6 +1,6 @@
 """Send small requests to peers in batches: orders to nodes, and reports to masters.
 
-:class:`Outbox` decides which items go together, and when. :class:`Post` has the threads that
+:class:`Outbox` decides which items go together, and when. :class:`BatchSender` has the threads that
 send them, and gives each item its answer.
 
 For each peer, at most one batch is *in flight*: sent, but not answered. Later messages for the
@@ -43,12 +43,12 @@ from map_reduce.errors import ClusterError, ProtocolError, Refused, Unreachable
 from map_reduce.messages import Answer, Answers, Message, No
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import Threads, run_guarded
-from map_reduce.util.lazy import Log
+from map_reduce.transport.threads import DaemonThreadPool, run_logging_errors
+from map_reduce.util.lazy import LazyLogger
 
 T = TypeVar("T")
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 Item = TypeVar("Item")
 
@@ -154,16 +154,16 @@ class Outbox(Generic[P, T]):
         self._ready.clear()
 
 
-AnswerHeard = Callable[[Answer | ClusterError], None]
+AnswerCallback = Callable[[Answer | ClusterError], None]
 """Called with an item's answer or error, from a sender thread or the caller's thread."""
 
 
 class _QueuedRequest(NamedTuple):
     item: Any  # encoded if it goes to another node
-    on_answer: AnswerHeard
+    on_answer: AnswerCallback
 
 
-class Post(Generic[Item]):
+class BatchSender(Generic[Item]):
     """Sends items of one kind in batches. Safe to use from many threads.
 
     Args:
@@ -177,14 +177,14 @@ class Post(Generic[Item]):
         self._peers = peers
         self._envelope = envelope
         self._name = name
-        self._threads = Threads(name, threads_max=SENDERS_MAX)
+        self._threads = DaemonThreadPool(name, threads_max=SENDERS_MAX)
         self._lock = threading.Lock()
         self._closed = False
         self._outbox: Outbox[Address, _QueuedRequest] = Outbox(
             items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerHeard) -> None:
+    def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerCallback) -> None:
         """Send the item with the next :meth:`flush`, or at once if the peer is this node."""
         if peer == self._peers.member.address:
             self._deliver(peer, (_QueuedRequest(item, on_answer),))
@@ -241,7 +241,7 @@ class Post(Generic[Item]):
         """Send the items, and give each its answer."""
         answers = self._ask(peer, submissions)
         for submission, answer in zip(submissions, answers, strict=True):
-            run_guarded(partial(submission.on_answer, answer), self._name)
+            run_logging_errors(partial(submission.on_answer, answer), self._name)
 
     def _ask_one_by_one(
         self, peer: Address, submissions: Sequence[_QueuedRequest]

@@ -36,14 +36,14 @@ BACKDATED = datetime.timedelta(hours=2)
 to an hour behind."""
 
 
-class Pair(NamedTuple):
+class CertificateAndKey(NamedTuple):
     """A certificate and its private key, in PEM form."""
 
     certificate: bytes
     key: bytes
 
 
-def new_authority(days: int = AUTHORITY_DAYS) -> Pair:
+def new_authority(days: int = AUTHORITY_DAYS) -> CertificateAndKey:
     """Make an authority, which can sign nodes and clients but no further authorities."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"map-reduce authority {secrets.token_hex(4)}")
@@ -54,17 +54,17 @@ def new_authority(days: int = AUTHORITY_DAYS) -> Pair:
     builder = builder.add_extension(
         x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False
     )
-    return Pair(_pem(builder.sign(key, hashes.SHA256())), _key_pem(key))
+    return CertificateAndKey(_pem(builder.sign(key, hashes.SHA256())), _key_pem(key))
 
 
 def issue(
-    authority: Pair,
+    authority: CertificateAndKey,
     role: Role,
     name: str,
     hosts: Sequence[str],
     days: int,
     start: datetime.datetime | None = None,
-) -> Pair:
+) -> CertificateAndKey:
     """Make the certificate of a node that listens at ``hosts`` (addresses or names), or of a
     client.
 
@@ -94,10 +94,10 @@ def issue(
         (x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer_key), False),
     ):
         builder = builder.add_extension(extension, critical)
-    return Pair(_pem(builder.sign(signing_key, hashes.SHA256())), _key_pem(key))
+    return CertificateAndKey(_pem(builder.sign(signing_key, hashes.SHA256())), _key_pem(key))
 
 
-class Holder(NamedTuple):
+class CertificateHolder(NamedTuple):
     """The owner of a certificate, even if it has expired."""
 
     role: Role
@@ -105,7 +105,7 @@ class Holder(NamedTuple):
     end: datetime.datetime
 
 
-def holder_of(certificate: bytes) -> Holder:
+def read_holder(certificate: bytes) -> CertificateHolder:
     """Read a certificate that was made here, without checking its validity.
 
     Raises:
@@ -120,7 +120,7 @@ def holder_of(certificate: bytes) -> Holder:
         raise ConfigError(f"it is not a certificate that map-reduce certs made: {error}") from error
     hosts = [*names.get_values_for_type(x509.DNSName)]
     hosts += map(str, names.get_values_for_type(x509.IPAddress))
-    return Holder(role, sorted(hosts), parsed.not_valid_after_utc)
+    return CertificateHolder(role, sorted(hosts), parsed.not_valid_after_utc)
 
 
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:

@@ -76,7 +76,7 @@ class Channel:
         self.sock = sock
         self._was_cut = False
         self._deadline = self._timeout_set_at = 0.0  # of the socket's timeout, and when it was set
-        self._packer: compression.Packer | None = None
+        self._compressor: compression.FrameCompressor | None = None
         self._set_options()
 
     def _set_options(self) -> None:
@@ -135,9 +135,9 @@ class Channel:
             raise ConnectionLost("the peer closed the connection", midway=False)
         return byte
 
-    def pack_by(self, packer: compression.Packer) -> None:
+    def enable_compression(self, compressor: compression.FrameCompressor) -> None:
         """Accept compressed frames from here on, and send them if that saves time."""
-        self._packer = packer
+        self._compressor = compressor
 
     def certificate(self) -> dict[str, Any] | None:
         """The other end's certificate, once :meth:`encrypt` has checked it; None if OpenSSL accepts
@@ -157,8 +157,8 @@ class Channel:
             ConnectionLost: the connection is gone.
         """
         flags = 0
-        if self._packer is not None:
-            packed = self._packer.pack(self.sock, head, body)
+        if self._compressor is not None:
+            packed = self._compressor.pack(self.sock, head, body)
             if packed is not None:
                 flags, head, body = message.FLAGS_COMPRESSED, b"", packed
         frame = message.Message(kind, b"", SERIALIZER_ID, flags, sequence)
@@ -209,7 +209,7 @@ class Channel:
             raise ProtocolError(f"not a Pyro4 frame: {error}") from error
         if (
             frame.type not in kinds
-            or frame.flags not in (0, 0 if self._packer is None else message.FLAGS_COMPRESSED)
+            or frame.flags not in (0, 0 if self._compressor is None else message.FLAGS_COMPRESSED)
             or frame.serializer_id != SERIALIZER_ID
             or frame.annotations_size != 0
             or not 0 <= frame.data_size <= body_bytes_max
@@ -221,7 +221,7 @@ class Channel:
             )
         body = self._receive_body(frame.data_size, deadline)
         if frame.flags:
-            body = compression.unpack(body, body_bytes_max)
+            body = compression.decompress_frame(body, body_bytes_max)
         return Frame(frame.type, frame.seq, body)
 
     def frame_begins(self) -> None:

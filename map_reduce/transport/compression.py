@@ -46,7 +46,7 @@ from map_reduce.messages.identifiers import Address
 
 log = logging.getLogger("map_reduce.transport")
 
-PACED_BYTES_MIN = 128 * 1024
+MEASURED_BYTES_MIN = 128 * 1024
 """Shorter frames do not show the network's speed: one acknowledgement alone can take 40 ms."""
 
 KNOWN_BYTES_MIN = 768 * 1024
@@ -81,14 +81,14 @@ _TCP_INFO_BYTES = 192
 _ACKED_AT, _BUSY_AT, _WINDOW_AT = 120, 168, 176  # in struct tcp_info of linux/tcp.h
 
 
-class Reading(NamedTuple):
+class TcpCounters(NamedTuple):
     """The kernel's counts for a connection since it was opened."""
 
     acked_bytes: int
     network_s: float
 
 
-def read_gauge(sock: socket.socket) -> Reading | None:
+def read_tcp_counters(sock: socket.socket) -> TcpCounters | None:
     """The kernel's current counts; None if it has none, or if the connection is gone."""
     option = getattr(socket, "TCP_INFO", None)
     if option is None:
@@ -102,10 +102,10 @@ def read_gauge(sock: socket.socket) -> Reading | None:
     acked, busy_us, window_us = (
         struct.unpack_from("=Q", info, at)[0] for at in (_ACKED_AT, _BUSY_AT, _WINDOW_AT)
     )
-    return Reading(acked, (busy_us - window_us) / 1e6)
+    return TcpCounters(acked, (busy_us - window_us) / 1e6)
 
 
-class Sharing:
+class SenderConcurrency:
     """The average number of connections of this process that send at the same time. Safe to use
     from many threads."""
 
@@ -115,7 +115,7 @@ class Sharing:
         self._busy_s = 0.0  # seconds with at least one frame
         self._until_s = 0.0
 
-    def took(self, began_s: float, network_s: float) -> None:
+    def record_transfer(self, began_s: float, network_s: float) -> None:
         """Note that a frame took the network this long. Frames are noted roughly in the order in
         which they arrived."""
         end_s = began_s + network_s
@@ -134,7 +134,7 @@ class Sharing:
 class LinkSpeed:
     """The measured speed of the network to one host. Safe to use from many threads."""
 
-    def __init__(self, host: str, sharing: Sharing) -> None:
+    def __init__(self, host: str, sharing: SenderConcurrency) -> None:
         self._host = host
         self._sharing = sharing
         self._lock = threading.Lock()
@@ -144,9 +144,9 @@ class LinkSpeed:
         self._failures = 0  # failed trials in a row
         self._logged = False
 
-    def took(self, size_bytes: int, network_s: float, began_s: float) -> None:
+    def record_transfer(self, size_bytes: int, network_s: float, began_s: float) -> None:
         """Note that the network took this long for ``size_bytes`` bytes, from ``began_s`` on."""
-        self._sharing.took(began_s, network_s)
+        self._sharing.record_transfer(began_s, network_s)
         decay = 0.5 ** (size_bytes / HALF_LIFE_BYTES)
         with self._lock:
             self._bytes = self._bytes * decay + size_bytes
@@ -163,7 +163,7 @@ class LinkSpeed:
             return 0.0
         return self._network_s / self._bytes / self._sharing.count()
 
-    def try_packing(self, size_bytes: int) -> bool:
+    def should_try_compressing(self, size_bytes: int) -> bool:
         """Whether to deflate a frame of this length as a trial."""
         with self._lock:
             if self._unmeasured_bytes >= UNMEASURED_BYTES_MAX:
@@ -204,7 +204,7 @@ class LinkSpeed:
             return sent
 
 
-class Paces:
+class LinkSpeeds:
     """The link speeds to a transport's most recently used peers. Safe to use from many threads.
 
     Args:
@@ -213,23 +213,23 @@ class Paces:
 
     def __init__(self, *, packing: bool = True) -> None:
         self.packing = packing
-        self._sharing = Sharing()
+        self._sharing = SenderConcurrency()
         self._lock = threading.Lock()
-        self._paces: OrderedDict[str, LinkSpeed] = OrderedDict()
+        self._link_speeds: OrderedDict[str, LinkSpeed] = OrderedDict()
 
-    def packer(self, host: str) -> Packer:
+    def compressor(self, host: str) -> FrameCompressor:
         """Return a compressor for a new connection. Loopback connections are never compressed."""
         if not self.packing or Address(host, 0).is_loopback:
-            return Packer(None)
+            return FrameCompressor(None)
         with self._lock:
-            speed = self._paces.setdefault(host, LinkSpeed(host, self._sharing))
-            self._paces.move_to_end(host)
-            if len(self._paces) > HOSTS_MAX:
-                self._paces.popitem(last=False)
-        return Packer(speed)
+            speed = self._link_speeds.setdefault(host, LinkSpeed(host, self._sharing))
+            self._link_speeds.move_to_end(host)
+            if len(self._link_speeds) > HOSTS_MAX:
+                self._link_speeds.popitem(last=False)
+        return FrameCompressor(speed)
 
 
-class Packer:
+class FrameCompressor:
     """Compresses the frames of one connection. Only the thread that uses the connection calls it.
 
     ``speed``: None: all frames are sent unchanged.
@@ -237,7 +237,7 @@ class Packer:
 
     def __init__(self, speed: LinkSpeed | None) -> None:
         self._speed = speed
-        self._before: Reading | None = None  # just before the last frame was sent
+        self._before: TcpCounters | None = None  # just before the last frame was sent
         self._began_s = 0.0  # when the last frame was sent
 
     def pack(self, sock: socket.socket, head: bytes, body: bytes | memoryview) -> bytes | None:
@@ -255,7 +255,7 @@ class Packer:
     ) -> bytes | None:
         self._measure_last_frame(speed, sock)
         size = len(head) + len(body)
-        if not speed.try_packing(size):
+        if not speed.should_try_compressing(size):
             return None
         began_s = time.perf_counter()
         deflating = zlib.compressobj(LEVEL)
@@ -265,16 +265,16 @@ class Packer:
 
     def _measure_last_frame(self, speed: LinkSpeed, sock: socket.socket) -> None:
         """Measure the last frame. It was acknowledged: its answer or the next request is here."""
-        now, before = read_gauge(sock), self._before
+        now, before = read_tcp_counters(sock), self._before
         self._before = now
         if now is None or before is None:
             return
         size_bytes = now.acked_bytes - before.acked_bytes
-        if size_bytes >= PACED_BYTES_MIN:
-            speed.took(size_bytes, now.network_s - before.network_s, self._began_s)
+        if size_bytes >= MEASURED_BYTES_MIN:
+            speed.record_transfer(size_bytes, now.network_s - before.network_s, self._began_s)
 
 
-def unpack(packed: bytearray, size_bytes_max: int) -> bytearray:
+def decompress_frame(packed: bytearray, size_bytes_max: int) -> bytearray:
     """The body of a deflated frame.
 
     Raises:

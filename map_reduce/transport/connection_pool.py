@@ -26,10 +26,10 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost, Frame
-from map_reduce.transport.compression import Paces
+from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.credentials import Credentials
 from map_reduce.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
-from map_reduce.transport.handshake import CONTROL, BulkPlane, introduce
+from map_reduce.transport.handshake import CONTROL, BulkPlane, greet_daemon
 from map_reduce.transport.resolver import Resolver
 
 _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
@@ -97,9 +97,9 @@ class ConnectionPool:
         credentials: Credentials,
         idle_connections_max: int,
         idle_s_max: float,
-        paces: Paces,
+        link_speeds: LinkSpeeds,
     ) -> None:
-        self._paces = paces
+        self._link_speeds = link_speeds
         self._credentials = credentials
         self._resolver = Resolver()
         self._idle_max = idle_connections_max
@@ -149,9 +149,11 @@ class ConnectionPool:
                 self._busy.add(connection)
                 if self._closed:
                     raise ConnectionLost("this node's own transport was closed", midway=False)
-            connection.welcome = introduce(connection, self._credentials, address, plane, deadline)
+            connection.welcome = greet_daemon(
+                connection, self._credentials, address, plane, deadline
+            )
             if plane != CONTROL:
-                connection.pack_by(self._paces.packer(address.host))
+                connection.enable_compression(self._link_speeds.compressor(address.host))
         except BaseException:  # this is the only place that can free the socket
             self.drop(connection)
             raise
@@ -221,7 +223,9 @@ class ConnectionPool:
         if self._process == os.getpid():
             return
         inherited = [*self._idle.values(), *self._busy]
-        self._paces = Paces(packing=self._paces.packing)  # its lock may be held for ever
+        self._link_speeds = LinkSpeeds(
+            packing=self._link_speeds.packing
+        )  # its lock may be held for ever
         self._reset()
         for connection in inherited:
             connection.sock.close()  # not cut: the parent uses it
@@ -254,7 +258,7 @@ def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.so
     raise failed or ConnectionRefusedError(f"the name {address.host} has no address")
 
 
-class Letter:
+class PyroPostedRequest:
     """A request that was sent on a pooled connection; it implements ``transport.Posted``."""
 
     def __init__(

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.roles import WARN_DAYS, Caller, Role, plain_host
+from map_reduce.transport.roles import WARN_DAYS, Caller, Role, normalize_host
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -103,7 +103,7 @@ class Token:
             )
 
 
-class Loaded(NamedTuple):
+class LoadedCertificates(NamedTuple):
     """The TLS contexts made from a folder of certificates, and the identity that they prove."""
 
     own: Caller
@@ -131,7 +131,7 @@ class Certificates:
         return f"Certificates({str(self.folder)!r})"
 
     @property
-    def loaded(self) -> Loaded:
+    def loaded(self) -> LoadedCertificates:
         """The current certificates, or the last ones that could be used."""
         stamp = _stamp_files(self.folder)
         with self._lock:
@@ -186,7 +186,7 @@ def _stamp_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
     return tuple(stamps)
 
 
-def load(folder: Path) -> Loaded:
+def load(folder: Path) -> LoadedCertificates:
     """Read and test the files in the folder. Raises ConfigError."""
     authorities, certificate, key = (
         folder / name for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME)
@@ -200,7 +200,7 @@ def load(folder: Path) -> Loaded:
         0  # each connection has a full handshake, and no ticket arrives unexpectedly
     )
     own = _verify_own_certificate(server, certificate, key)
-    caller = caller_of(own)
+    caller = identify_caller(own)
     if caller is None:
         raise ConfigError(
             f"{certificate} names no role in a cluster; create one with map-reduce certs issue"
@@ -210,7 +210,7 @@ def load(folder: Path) -> Loaded:
     if expires_at_s - time.time() < 86400 * WARN_DAYS:
         log.warning("%s expires on %s; run map-reduce certs renew", certificate, expires)
     ends_at_s = min(expires_at_s, _find_issuer_expiry(own, server))
-    return Loaded(caller, expires, expires_at_s, server, client, ends_at_s)
+    return LoadedCertificates(caller, expires, expires_at_s, server, client, ends_at_s)
 
 
 def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) -> float:
@@ -223,14 +223,14 @@ def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) ->
     )
 
 
-def caller_of(certificate: dict[str, Any] | None) -> Caller | None:
+def identify_caller(certificate: dict[str, Any] | None) -> Caller | None:
     """The holder of a certificate from ``getpeercert``; None if it names no role."""
     names = (certificate or {}).get("subjectAltName", ())
     roles = [value[len(ROLE_URI) :] for kind, value in names if value.startswith(ROLE_URI)]
     if len(roles) != 1 or roles[0] not in [role.value for role in Role]:
         return None
     hosts = frozenset(
-        plain_host(str(value).strip()) for kind, value in names if kind in ("DNS", "IP Address")
+        normalize_host(str(value).strip()) for kind, value in names if kind in ("DNS", "IP Address")
     )
     name = common_name(certificate or {}) or "without a name"
     return Caller(Role(roles[0]), name, hosts)
@@ -323,7 +323,9 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
         except ssl.SSLWantReadError:
             continue
         except ssl.SSLCertVerificationError as error:
-            raise ConfigError(f"{certificate} cannot be used: {why_rejected(error)}") from error
+            raise ConfigError(
+                f"{certificate} cannot be used: {explain_rejection(error)}"
+            ) from error
         except ssl.SSLError as error:
             raise ConfigError(f"{certificate} cannot be used: {error.reason}") from error
     try:
@@ -332,15 +334,15 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
         raise ConfigError(f"{certificate} has names that cannot be read ({error})") from error
 
 
-def why_rejected(error: ssl.SSLCertVerificationError) -> str:
+def explain_rejection(error: ssl.SSLCertVerificationError) -> str:
     """A message for people: why a certificate was not accepted here."""
     return _REASONS.get(error.verify_code, f"the certificate is not valid: {error.verify_message}")
 
 
-def why_failed(error: OSError) -> str:
+def explain_handshake_error(error: OSError) -> str:
     """A message for people: why a handshake failed, or what the other end sent instead."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return why_rejected(error)
+        return explain_rejection(error)
     reason = getattr(error, "reason", None) or ""
     for alert, meaning in _ALERTS.items():
         if reason.endswith(alert):

@@ -24,7 +24,7 @@ ALLOWANCE_S_MAX = 10.0
 """The most seconds that are added to a timeout."""
 
 
-class Deadlines(Protocol):
+class TimeoutAllowance(Protocol):
     """Decides how much is added to the timeout of the next request."""
 
     @property
@@ -38,19 +38,19 @@ class Deadlines(Protocol):
         """A request was not answered within this time."""
 
 
-class Lateness:
+class LoadAllowance:
     """Lengthens request timeouts while this node's own threads wake late.
 
     Safe to use from many threads.
     """
 
-    TURNS = 8
+    WAITS_PER_REQUEST = 8
     """How often threads wait to be scheduled, on both sides, until a request is answered."""
 
     DELAY_S_MIN = 0.02
     """A shorter delay is no sign of load: on any machine, threads wake some milliseconds late."""
 
-    FADES_S = 5.0
+    DECAY_S = 5.0
     """A measured delay decays linearly to zero over this time."""
 
     def __init__(self, clock: Clock) -> None:
@@ -70,10 +70,14 @@ class Lateness:
     def allowance_s(self) -> float:
         with self._lock:
             late_s = self._decayed_delay_s(self._clock.now_s())
-        return 0.0 if late_s < self.DELAY_S_MIN else min(self.TURNS * late_s, ALLOWANCE_S_MAX)
+        return (
+            0.0
+            if late_s < self.DELAY_S_MIN
+            else min(self.WAITS_PER_REQUEST * late_s, ALLOWANCE_S_MAX)
+        )
 
     def _decayed_delay_s(self, now_s: float) -> float:
-        return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.FADES_S)
+        return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.DECAY_S)
 
     def answered(self, took_s: float) -> None:
         """Do nothing: the times of others say little about this node."""
@@ -82,7 +86,7 @@ class Lateness:
         """Do nothing: one frozen node must not slow down the rest."""
 
 
-class AnswerTimes:
+class ResponseTimeAllowance:
     """Lengthens a client's request timeouts while nodes answer slowly.
 
     Safe to use from many threads.

@@ -46,7 +46,13 @@ from map_reduce._version import VERSION
 from map_reduce.errors import NotTrusted, ProtocolError
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.credentials import Certificates, Credentials, Token, caller_of, why_failed
+from map_reduce.transport.credentials import (
+    Certificates,
+    Credentials,
+    Token,
+    explain_handshake_error,
+    identify_caller,
+)
 from map_reduce.transport.frame_body import GREETING_BYTES_MAX, GREETING_HEAD, read_greeting
 from map_reduce.transport.roles import Caller, Role
 
@@ -70,7 +76,7 @@ class GreetingRefused(ConnectionError):
     """Another daemon listens there, or it refuses this caller."""
 
 
-class Rejected(ConnectionError):
+class CallerRejected(ConnectionError):
     """The caller has not proved that it belongs here. ``hint`` can be sent to it."""
 
     def __init__(self, hint: str) -> None:
@@ -102,7 +108,9 @@ class BulkPlane(NamedTuple):
         raise ProtocolError(f"not the greeting of a node of this version: {text!r}")
 
 
-def let_in(channel: Channel, credentials: Credentials, plane: str, deadline: float) -> Caller:
+def authenticate_caller(
+    channel: Channel, credentials: Credentials, plane: str, deadline: float
+) -> Caller:
     """Identify the caller that has connected to the daemon called ``plane``.
 
     Raises:
@@ -114,14 +122,14 @@ def let_in(channel: Channel, credentials: Credentials, plane: str, deadline: flo
     hello = receive_text(channel, (message.MSG_CONNECT,), deadline)
     nonce = _check_hello(hello, plane, words_max=3)
     if len(nonce) != NONCE_CHARACTERS:
-        raise Rejected("this node requires the token of its user, or runs another version")
+        raise CallerRejected("this node requires the token of its user, or runs another version")
     challenge = secrets.token_hex(NONCE_CHARACTERS // 2)
     transcript = (hello, challenge, _format_endpoint(channel.sock.getsockname()))
     answer = f"{PROTOCOL} {challenge} {_make_proof(credentials, 'daemon', transcript)}"
     send_text(channel, message.MSG_CONNECTOK, answer, deadline)
     proof = receive_text(channel, (message.MSG_CONNECT,), deadline)
     if not hmac.compare_digest(proof, _make_proof(credentials, "caller", transcript)):
-        raise Rejected(
+        raise CallerRejected(
             "wrong token: this node belongs to another user, or was started with another token"
         )
     return _TOKEN_HOLDER
@@ -132,7 +140,7 @@ def _authenticate_by_certificate(
 ) -> Caller:
     if channel.next_byte(deadline) == PYRO4_TAG[:1]:  # a caller without certificates
         receive_text(channel, (message.MSG_CONNECT,), deadline)
-        raise Rejected(
+        raise CallerRejected(
             "this node requires certificates: set MR_CERTS_FOLDER to the folder of yours"
         )
     try:
@@ -140,12 +148,12 @@ def _authenticate_by_certificate(
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # a busy node lets many wait
         raise ConnectionLost("the caller has given up", midway=False) from error
     except ssl.SSLError as error:
-        raise Rejected(why_failed(error)) from error
-    caller = caller_of(channel.certificate())
+        raise CallerRejected(explain_handshake_error(error)) from error
+    caller = identify_caller(channel.certificate())
     hello = receive_text(channel, (message.MSG_CONNECT,), deadline)
     _check_hello(hello, plane, words_max=2)
     if caller is None:
-        raise Rejected("the certificate names no role in a cluster")
+        raise CallerRejected("the certificate names no role in a cluster")
     return caller
 
 
@@ -153,16 +161,16 @@ def _check_hello(hello: str, plane: str, words_max: int) -> str:
     """The third word of a hello, or "". Raises Rejected if it is meant for another daemon."""
     words = hello.split(" ")
     if words[0] != PROTOCOL or len(words) > words_max:
-        raise Rejected(
+        raise CallerRejected(
             f"this node speaks {PROTOCOL}, as map-reduce {VERSION} does: another version, program "
             "or proof"
         )
     if len(words) < 2 or not hmac.compare_digest(words[1], plane):
-        raise Rejected("another node answers at this address")
+        raise CallerRejected("another node answers at this address")
     return words[2] if len(words) == 3 else ""
 
 
-def introduce(
+def greet_daemon(
     channel: Channel, credentials: Credentials, address: Address, plane: str, deadline: float
 ) -> str:
     """Greet the daemon called ``plane`` at ``address``, and return its welcome.
@@ -180,7 +188,7 @@ def introduce(
         return _receive_welcome(channel, deadline)
     except ConnectionLost as error:
         if isinstance(error.__cause__, ssl.SSLError):
-            raise NotTrusted(f"{address}: {why_failed(error.__cause__)}") from error
+            raise NotTrusted(f"{address}: {explain_handshake_error(error.__cause__)}") from error
         raise
 
 
@@ -190,8 +198,8 @@ def _introduce_by_certificate(
     try:
         channel.encrypt(certificates.loaded.client, deadline, host=address.host)
     except ssl.SSLError as error:
-        raise NotTrusted(f"{address}: {why_failed(error)}") from error
-    node = caller_of(channel.certificate())
+        raise NotTrusted(f"{address}: {explain_handshake_error(error)}") from error
+    node = identify_caller(channel.certificate())
     if node is None or node.role is not Role.NODE:
         raise NotTrusted(f"{address}: its certificate does not belong to a node")
     with contextlib.suppress(ConnectionLost):  # the reason can still be received

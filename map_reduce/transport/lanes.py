@@ -14,13 +14,13 @@ from collections.abc import Callable
 from functools import partial
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.threads import Threads, run_guarded
+from map_reduce.transport.threads import DaemonThreadPool, run_logging_errors
 
 LaneCall = Callable[[], bool]
 """Returns whether to call it again, after the calls that wait in its lane."""
 
 
-class Lanes:
+class LaneExecutor:
     """Runs calls by lane. Safe to use from many threads.
 
     Args:
@@ -33,7 +33,7 @@ class Lanes:
         self, name: str, *, threads_max: int, per_lane_max: Callable[[Address], int]
     ) -> None:
         self._name = name
-        self._threads = Threads(name, threads_max=threads_max)
+        self._threads = DaemonThreadPool(name, threads_max=threads_max)
         self._threads_max = threads_max
         self._per_lane_max = per_lane_max
         self._lock = threading.Lock()
@@ -80,7 +80,7 @@ class Lanes:
 
     def _call_once(self, call: LaneCall) -> bool:
         results: list[bool] = []  # empty if the call raises
-        run_guarded(lambda: results.append(call()), self._name)
+        run_logging_errors(lambda: results.append(call()), self._name)
         return results == [True]
 
     def _take_next(self) -> tuple[Address, LaneCall] | None:

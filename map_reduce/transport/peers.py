@@ -11,8 +11,8 @@ from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import BULK, HELD, Message, Request, WrongCluster
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
-from map_reduce.transport.deadlines import Deadlines
-from map_reduce.util.signals import undisturbed
+from map_reduce.transport.deadlines import TimeoutAllowance
+from map_reduce.util.signals import deferred_signals
 
 E = TypeVar("E")
 
@@ -50,7 +50,7 @@ class Peers:
         me: Member | None = None,
         handler: Handler | None = None,
         here: Address | None = None,
-        deadlines: Deadlines | None = None,
+        deadlines: TimeoutAllowance | None = None,
     ) -> None:
         self._transport = transport
         self.timeout_s = timeout_s
@@ -63,7 +63,7 @@ class Peers:
         """Requests that a peer did not answer in time although it may be running."""
         self._silent: set[Address] = set()
 
-    def of_cluster(self, cluster_id: str) -> Peers:
+    def for_cluster(self, cluster_id: str) -> Peers:
         """A client's Peers with the same transport, for nodes of one cluster only."""
         return Peers(
             self._transport,
@@ -106,7 +106,7 @@ class Peers:
         """
         request = Request(self.cluster_id, self.me, message)
         if self._handler is not None and peer == self._here:
-            with undisturbed:
+            with deferred_signals:
                 return self._handler(request)
         timeout_s = timeout_s or self.timeout_s + self.allowance_s
         return self._receive_reply(peer, lambda: self._call(peer, request, timeout_s))

@@ -47,11 +47,16 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, ToHold, wire
 from map_reduce.transport.channel import ConnectionLost
-from map_reduce.transport.compression import Paces
-from map_reduce.transport.connection_pool import Connection, ConnectionPool, Letter, NotConnected
+from map_reduce.transport.compression import LinkSpeeds
+from map_reduce.transport.connection_pool import (
+    Connection,
+    ConnectionPool,
+    NotConnected,
+    PyroPostedRequest,
+)
 from map_reduce.transport.credentials import Credentials, Token
 from map_reduce.transport.handshake import CONTROL, PROTOCOL, BulkPlane, GreetingRefused
-from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, hold_s_of
+from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
 
 log = logging.getLogger("map_reduce.transport")
@@ -93,8 +98,10 @@ class PyroTransport:
         self._limits = limits
         self._handlers_max = (request_handlers_max, bulk_handlers_max)
         self._credentials = credentials
-        self._paces = Paces(packing=packing)
-        self._pool = ConnectionPool(credentials, idle_connections_max, idle_s_max, self._paces)
+        self._link_speeds = LinkSpeeds(packing=packing)
+        self._pool = ConnectionPool(
+            credentials, idle_connections_max, idle_s_max, self._link_speeds
+        )
         self._lock = threading.Lock()
         self._address: Address | None = None
         self._daemons: list[NodeDaemon] = []
@@ -138,7 +145,7 @@ class PyroTransport:
                     self._credentials,
                     plane=plane.instance,
                     welcome=PROTOCOL,
-                    paces=self._paces,
+                    link_speeds=self._link_speeds,
                 ),
             ]
             return self._address
@@ -183,7 +190,7 @@ class PyroTransport:
         deadline = time.monotonic() + timeout_s
         data = wire.encode_request(request)
         name = type(request.body).__name__
-        hold_s = hold_s_of(request.body)
+        hold_s = get_hold_s(request.body)
         if self._closed:
             raise Unreachable(f"{peer}: this node's own transport is closed")
         if isinstance(self._credentials, Token) and not peer.is_loopback:
@@ -216,7 +223,7 @@ class PyroTransport:
         except ProtocolError as error:
             raise ProtocolError(f"{peer}, asked for {name}: {error}") from error
 
-    def post(self, peer: Address, request: Request, timeout_s: float) -> Letter | None:
+    def post(self, peer: Address, request: Request, timeout_s: float) -> PyroPostedRequest | None:
         """Send the request on a pooled connection without waiting; None if that fails."""
         data = wire.encode_request(request)
         if self._closed or len(data) > POSTED_BYTES_MAX:
@@ -224,7 +231,7 @@ class PyroTransport:
         pooled = self._pool.take(peer)
         if pooled is None:
             return None
-        posted = Letter(self._pool, pooled, peer, time.monotonic() + timeout_s)
+        posted = PyroPostedRequest(self._pool, pooled, peer, time.monotonic() + timeout_s)
         return posted if posted.send(data) else None
 
     def _ask(

@@ -56,12 +56,12 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold
 from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.compression import Paces
+from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.credentials import Credentials
 from map_reduce.transport.frame_body import OBJECT_ID, RESULT_HEAD, read_call
-from map_reduce.transport.handshake import Rejected, let_in, send_text
+from map_reduce.transport.handshake import CallerRejected, authenticate_caller, send_text
 from map_reduce.transport.roles import Caller
-from map_reduce.transport.wire import AwaitRequest, answer, hold_of
+from map_reduce.transport.wire import AwaitRequest, answer, request_hold
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -92,7 +92,7 @@ class ConnectionLimits:
         return cls(connections_per_address_max=128, greetings_per_address_max=32)
 
 
-class Stage(enum.IntEnum):
+class ConnectionStage(enum.IntEnum):
     """What a connection is doing. Lower stages are replaced first."""
 
     GREETING = 0
@@ -112,20 +112,20 @@ class ServedChannel(Channel):
         self.caller: Caller | None = None  # not known yet
         self.accepted_at = time.monotonic()
         self.news = threading.Event()  # wakes its thread while its request is held
-        self.enter(Stage.GREETING)
+        self.enter(ConnectionStage.GREETING)
 
     def cut(self) -> None:
         """Cut the connection, and wake its thread even if that waits for news."""
         super().cut()
         self.news.set()
 
-    def enter(self, stage: Stage) -> None:
+    def enter(self, stage: ConnectionStage) -> None:
         """Note the stage and the time, for choosing a connection to replace."""
         self.stage_since = (stage, time.monotonic())
 
     def frame_begins(self) -> None:
-        if self.stage_since[0] is Stage.IDLE:
-            self.enter(Stage.RECEIVING)
+        if self.stage_since[0] is ConnectionStage.IDLE:
+            self.enter(ConnectionStage.RECEIVING)
 
 
 class ConnectionServer:
@@ -241,10 +241,10 @@ class ConnectionServer:
             if self._stopping.is_set() or len(self._evicted) >= EVICTED_MAX:
                 return False
             others = [(other.host, other.stage_since[0]) for other in self._served.values()]
-            hosts = [host for host, stage in others if stage is not Stage.HELD]
+            hosts = [host for host, stage in others if stage is not ConnectionStage.HELD]
             if (
                 hosts.count(channel.host) >= self.limits.connections_per_address_max
-                or others.count((channel.host, Stage.GREETING))
+                or others.count((channel.host, ConnectionStage.GREETING))
                 >= self.limits.greetings_per_address_max
             ):
                 if not self._evict_one(channel.host):
@@ -266,7 +266,7 @@ class ConnectionServer:
         candidates = [
             (channel.stage_since, thread)
             for thread, channel in self._served.items()
-            if host in (None, channel.host) and channel.stage_since[0] < Stage.HANDLING
+            if host in (None, channel.host) and channel.stage_since[0] < ConnectionStage.HANDLING
         ]
         if not candidates:
             return False
@@ -293,7 +293,7 @@ class ConnectionServer:
                 self._evicted.discard(threading.current_thread())
 
 
-def hold_s_of(request: Message) -> float:
+def get_hold_s(request: Message) -> float:
     """How long the answer can be held, according to the request."""
     return request.hold_s if isinstance(request, HELD) else 0.0
 
@@ -306,7 +306,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
         TimeoutError: the caller did not take a sign of life within ``send_s_max``.
     """
     until_s = time.monotonic() + hold.hold_s
-    channel.enter(Stage.HELD)
+    channel.enter(ConnectionStage.HELD)
     channel.news.clear()
     try:
         hold.wake_by(channel.news.set)
@@ -323,7 +323,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
         hold.end()
     if channel.was_cut:
         raise ConnectionLost("closed by this node", midway=False)
-    channel.enter(Stage.HANDLING)
+    channel.enter(ConnectionStage.HANDLING)
 
 
 class Rpc:
@@ -344,7 +344,7 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
     """A Pyro4 daemon that reads only our frames.
 
     ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With
-    ``paces``, frames can be compressed.
+    ``link_speeds``, frames can be compressed.
     """
 
     def __init__(
@@ -356,14 +356,14 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         *,
         plane: str,
         welcome: str,
-        paces: Paces | None = None,
+        link_speeds: LinkSpeeds | None = None,
     ) -> None:
         self._connections = ConnectionServer(listener, limits, name)
         self._limits = limits
         self._credentials = credentials
         self._plane = plane
         self._welcome = welcome
-        self._paces = paces
+        self._link_speeds = link_speeds
         self._to_hold: ToHold | None = None
         super().__init__(*listener.getsockname()[:2])
         self.objectsById.clear()  # removes Pyro.Daemon
@@ -386,17 +386,17 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         """Exchange greetings, first of all; return whether the connection may stay."""
         deadline = time.monotonic() + self._limits.greeting_s_max
         try:
-            conn.caller = let_in(conn, self._credentials, self._plane, deadline)
-        except Rejected as error:
+            conn.caller = authenticate_caller(conn, self._credentials, self._plane, deadline)
+        except CallerRejected as error:
             log.info("%s: refused %s: %s", self._connections.name, conn.host, error)
             if not isinstance(error.__cause__, ssl.SSLError):  # then nothing more can be sent
                 send_text(conn, message.MSG_CONNECTFAIL, error.hint, deadline)
             return False
         # Noted before the peer knows it, so that a welcomed peer counts as such.
-        conn.enter(Stage.IDLE)
+        conn.enter(ConnectionStage.IDLE)
         send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
-        if self._paces is not None:
-            conn.pack_by(self._paces.packer(conn.host))
+        if self._link_speeds is not None:
+            conn.enable_compression(self._link_speeds.compressor(conn.host))
         return True
 
     def handleRequest(self, conn: ServedChannel) -> None:
@@ -412,7 +412,7 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         frame = conn.receive(
             (message.MSG_INVOKE,), time.monotonic() + limits.idle_s_max, limits.frame_s_max
         )
-        conn.enter(Stage.HANDLING)
+        conn.enter(ConnectionStage.HANDLING)
         object_id, method, argument = read_call(frame.body)
         exposed = self.objectsById.get(object_id)
         if exposed is None:
@@ -423,13 +423,13 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
             raise ProtocolError(f"a call of {method!r}: {error}") from error
         assert conn.caller is not None  # set by the greeting
         reply = call(argument, conn.caller, partial(self._wait, conn, frame.sequence))
-        conn.enter(Stage.SENDING)
+        conn.enter(ConnectionStage.SENDING)
         deadline = time.monotonic() + limits.frame_s_max
         conn.send(message.MSG_RESULT, frame.sequence, RESULT_HEAD, reply, deadline)
-        conn.enter(Stage.IDLE)
+        conn.enter(ConnectionStage.IDLE)
 
     def _wait(self, conn: ServedChannel, sequence: int, request: Request) -> None:
         """Wait until the request should be answered. Raises as :meth:`handleRequest`."""
-        hold = hold_of(self._to_hold, request)
+        hold = request_hold(self._to_hold, request)
         if hold is not None:
             await_news(conn, sequence, hold, self._limits.frame_s_max)

@@ -28,7 +28,7 @@ class _Lookup:
         self.at_s = 0.0
 
 
-def ask_the_system(host: str) -> tuple[str, ...]:
+def resolve_host(host: str) -> tuple[str, ...]:
     """The addresses of a name, in the system's order. Raises OSError. Can take long."""
     import socket  # late: a node in a script has no network
 
@@ -87,7 +87,7 @@ class Resolver:
 
     def _resolve(self, host: str, lookup: _Lookup) -> None:
         try:
-            lookup.addresses = ask_the_system(host)
+            lookup.addresses = resolve_host(host)
         except (OSError, UnicodeError) as error:
             lookup.error = error if isinstance(error, OSError) else OSError(str(error))
         finally:

@@ -56,14 +56,14 @@ class Caller(NamedTuple):
 
     def may_be_at(self, host: str) -> bool:
         """Whether it may claim to listen at this host."""
-        return self.hosts is None or plain_host(host) in self.hosts
+        return self.hosts is None or normalize_host(host) in self.hosts
 
 
 THIS_PROCESS = Caller(Role.NODE, "in this process")
 """The caller of requests that do not leave the process."""
 
 
-def plain_host(host: str) -> str:
+def normalize_host(host: str) -> str:
     """A host in the form in which hosts are compared."""
     try:
         return str(ipaddress.ip_address(host))
@@ -71,7 +71,7 @@ def plain_host(host: str) -> str:
         return host.lower().rstrip(".")
 
 
-def refusal(caller: Caller, request: Request) -> str | None:
+def explain_denial(caller: Caller, request: Request) -> str | None:
     """Why the caller may not send this request, for people; None if it may."""
     body, sender = request.body, request.sender
     if caller.role is Role.NODE:
@@ -97,6 +97,6 @@ def _block_refusal(ref: BlockRef) -> str | None:
     """Why a client may not store such a block, for people; None if it may."""
     if not names.is_block(ref.name) or len(ref.digest) != DIGEST_BYTES:
         return f"{ref.name[:80]!r} is not the name of a block, or its digest is invalid"
-    if names.is_made_by_workers(ref.name):
+    if names.is_task_output(ref.name):
         return f"clients cannot store {ref.name!r}"
     return None

@@ -14,14 +14,14 @@ import time
 from collections.abc import Callable
 
 from map_reduce.errors import MapReduceError
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 JITTER = 0.2
 
 
-class Threads:
+class DaemonThreadPool:
     """Runs calls in at most ``threads_max`` threads, which are started as needed."""
 
     def __init__(self, name: str, *, threads_max: int) -> None:
@@ -45,7 +45,7 @@ class Threads:
             thread = threading.Thread(
                 target=self._work, name=f"{self._name}-{len(self._threads)}", daemon=True
             )
-            if has_started(thread):  # under the lock, since close() joins the threads
+            if try_start_thread(thread):  # under the lock, since close() joins the threads
                 self._threads.append(thread)
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class Threads:
             if call is None:
                 return
             if not self._closed:
-                run_guarded(call, self._name)
+                run_logging_errors(call, self._name)
             with self._lock:
                 self._outstanding -= 1
 
@@ -74,7 +74,7 @@ LoopTask = tuple[Callable[[], None], Callable[[], float]]
 """A step, and a function that returns the pause after it, in seconds."""
 
 
-class Loop:
+class PeriodicThread:
     """Calls steps repeatedly in a thread of its own, each with its pauses.
 
     Pauses vary by ``JITTER``, so that the nodes of a cluster do not act in step. Steps that never
@@ -82,7 +82,7 @@ class Loop:
 
     Args:
         after_s: the pause before the first steps.
-        woke_late: called with how much longer than intended each pause was.
+        on_late_wakeup: called with how much longer than intended each pause was.
     """
 
     def __init__(
@@ -90,11 +90,11 @@ class Loop:
         name: str,
         *tasks: LoopTask,
         after_s: float = 0.0,
-        woke_late: Callable[[float], object] = lambda late_s: None,
+        on_late_wakeup: Callable[[float], object] = lambda late_s: None,
     ) -> None:
         self._tasks = tasks
         self._after_s = after_s
-        self._woke_late = woke_late
+        self._woke_late = on_late_wakeup
         self._stop = threading.Event()
         self._step_started_s: float | None = None  # of the running step
         self._random = random.Random()  # its own: users and tests seed the shared one
@@ -108,7 +108,7 @@ class Loop:
         return self._thread.name
 
     @property
-    def in_step_s(self) -> float:
+    def step_elapsed_s(self) -> float:
         """How long the current step has been running; 0 between two steps."""
         started_s = self._step_started_s
         return 0.0 if started_s is None else time.monotonic() - started_s
@@ -129,13 +129,13 @@ class Loop:
             number = due_s.index(wake_s)
             step, pause_s = self._tasks[number]
             self._step_started_s = time.monotonic()
-            run_guarded(step, self._thread.name)
+            run_logging_errors(step, self._thread.name)
             self._step_started_s = None
             jitter = self._random.uniform(1 - JITTER, 1 + JITTER)
             due_s[number] = time.monotonic() + pause_s() * jitter
 
 
-def run_guarded(call: Callable[[], None], name: str) -> None:
+def run_logging_errors(call: Callable[[], None], name: str) -> None:
     """Call it and log its errors, as the outermost frame of a thread that must continue."""
     try:
         call()
@@ -145,7 +145,7 @@ def run_guarded(call: Callable[[], None], name: str) -> None:
         log.exception("%s: unexpected error", name)
 
 
-def has_started(thread: threading.Thread) -> bool:
+def try_start_thread(thread: threading.Thread) -> bool:
     """Start the thread. Returns False if the interpreter is exiting: Python 3.12 then starts none.
 
     Raises:

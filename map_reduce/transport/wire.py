@@ -26,7 +26,7 @@ from map_reduce.messages import MESSAGES, Message, No, Request
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Handler, Hold, ToHold
-from map_reduce.transport.roles import Caller, refusal
+from map_reduce.transport.roles import Caller, explain_denial
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -134,7 +134,7 @@ def answer(
         log.info("refused a request: %s", error)
         return encode_reply(No(f"the request is invalid: {error}"))
     name = type(request.body).__name__
-    if (reason := refusal(caller, request)) is not None:
+    if (reason := explain_denial(caller, request)) is not None:
         log.warning("refused a %s: %s", name, reason)
         return encode_reply(No(reason))
     wait(request)
@@ -147,7 +147,7 @@ def answer(
     return encode_reply(_internal_error(name))
 
 
-def hold_of(to_hold: ToHold | None, request: Request) -> Hold | None:
+def request_hold(to_hold: ToHold | None, request: Request) -> Hold | None:
     """Ask the node whether to hold the request. If that raises, the request is not held."""
     try:
         return None if to_hold is None else to_hold(request)

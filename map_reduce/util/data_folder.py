@@ -11,12 +11,12 @@ import stat
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
-from map_reduce.util.fs import cannot_keep
+from map_reduce.util.fs import make_storage_error
 
 INNER_NAME = "node"
 
 
-def folder_inside(folder: Path) -> Path:
+def choose_data_folder(folder: Path) -> Path:
     """Return the folder in which a node stores its data: the given folder, or one inside it.
 
     Data inside stays there, even if the mode of the volume changes later. Data directly in the
@@ -44,7 +44,7 @@ def make_private(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         status = folder.stat()
     except OSError as error:
-        raise cannot_keep("data", folder, error) from error
+        raise make_storage_error("data", folder, error) from error
     me = os.geteuid()
     if me and status.st_uid not in (0, me):  # root accepts the folder of any user
         raise ConfigError(

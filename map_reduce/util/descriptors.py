@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 
 
-def signal_at_end(descriptor: int, number: int, owner: int) -> None:
+def signal_on_close(descriptor: int, number: int, owner: int) -> None:
     """Make the kernel send a signal when the other end of a pipe or socket sends data or is
     closed, as happens when its process ends. This also reaches processes that cannot poll.
 
@@ -22,7 +22,7 @@ def signal_at_end(descriptor: int, number: int, owner: int) -> None:
         fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)
 
 
-def allow_open_files(count: int) -> None:
+def raise_open_files_limit(count: int) -> None:
     """Let this process have so many files open, or as many as the system permits it."""
     import resource  # late: the first imports of a script delay its workers
 

@@ -65,7 +65,7 @@ def looks_secret(name: str) -> bool:
     return re.search(SECRET_NAME_PATTERN, name) is not None
 
 
-def variables_taken(whole: bool) -> Mapping[str, str | None]:
+def collect_variables(whole: bool) -> Mapping[str, str | None]:
     """Return the variables to send: their values, and None for deleted ones.
 
     Args:

@@ -25,7 +25,7 @@ ADVICE = {
 }
 
 
-def cannot_keep(what: str, folder: Path, error: OSError) -> ConfigError:
+def make_storage_error(what: str, folder: Path, error: OSError) -> ConfigError:
     """Return the error of a node that cannot use a folder for its data; it says what to do."""
     advice = ADVICE.get(error.errno or 0)
     to_do = f"; {advice}, then start the node again" if advice else ""

@@ -24,7 +24,7 @@ _uses = itertools.count(1)
 
 
 @contextmanager
-def not_collecting() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Make many objects without a search for garbage among them, meanwhile and soon afterwards.
 
     Use this for less than a second, because other threads can make garbage meanwhile.
@@ -47,7 +47,7 @@ def not_collecting() -> Iterator[None]:
 _frames_lock = threading.Lock()
 
 
-def frame_of(thread: int) -> FrameType | None:
+def get_thread_frame(thread: int) -> FrameType | None:
     """Return the current frame of a thread, by the thread's identifier.
 
     On Python 3.11 ``sys._current_frames`` can start a garbage collection while it holds a lock of

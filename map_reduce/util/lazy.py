@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-class Late:
+class LazyModule:
     """A proxy for a module of this library. Its attributes are those of the module.
 
     The module is found in the folder of this library, whatever the script has done to ``sys.path``.
@@ -37,7 +37,7 @@ class Late:
         return getattr(import_module(self._module), name)
 
 
-class Log:
+class LazyLogger:
     """A logger of :mod:`logging`, which takes longer to import than any other module of Python that
     a small job needs. Until a program has imported it, only warnings and errors are shown."""
 

@@ -30,31 +30,31 @@ CROWDED_SHARE, CROWDED_BYTES_MAX = 4, 512 << 20
 """Processes without work end if less than this part of the memory is left, and less than this."""
 
 
-def processors(groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> int:
+def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
     """Return the number of processors that this process can use, at least one; a part of one counts
     as one."""
     if hasattr(os, "sched_getaffinity"):
         count = len(os.sched_getaffinity(0))
     else:
         count = os.cpu_count() or 1
-    quotas = [math.ceil(quota) for quota in _read_cpu_quotas(groups, of_process)]
+    quotas = [math.ceil(quota) for quota in _read_cpu_quotas(groups, cgroup_file)]
     return max(1, min([count, *quotas]))
 
 
-def memory_bytes(groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> int:
+def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
     """Return the machine's memory, or this process's limit if it is lower."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
     bounds = [
         number
-        for folder in _find_cgroups("memory", groups, of_process)
+        for folder in _find_cgroups("memory", groups, cgroup_file)
         for name in names
         for number in _read_numbers(folder / name)[:1]
     ]
     return min([machine, *bounds])
 
 
-def machine_is_short() -> bool:
+def is_machine_low_on_memory() -> bool:
     """Whether little memory is left on the machine; False if unknown."""
     try:
         with open(MEMINFO, "rb") as file:
@@ -73,15 +73,15 @@ def machine_is_busy(loadavg: Path = LOADAVG) -> bool:
         return False
 
 
-def memory_of(pid: int) -> int:
+def read_process_memory(pid: int) -> int:
     """Return how many bytes of memory a process uses; 0 if unknown or it has ended."""
     try:
-        return pages_of(f"/proc/{pid}/statm") * os.sysconf("SC_PAGE_SIZE")
+        return read_resident_pages(f"/proc/{pid}/statm") * os.sysconf("SC_PAGE_SIZE")
     except (OSError, IndexError):
         return 0
 
 
-def pages_of(path: str = STATM) -> int:
+def read_resident_pages(path: str = STATM) -> int:
     """Return how many pages of memory a process uses; by default, this one."""
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -90,37 +90,37 @@ def pages_of(path: str = STATM) -> int:
         os.close(file)
 
 
-class Room(NamedTuple):
+class MemoryHeadroom(NamedTuple):
     """The limit of a control group, and how much memory is left below it."""
 
     left_bytes: int
     limit_bytes: int
 
 
-class MemoryRoom:
+class CgroupMemory:
     """Measures how much memory the process's control groups leave at present.
 
     File contents that the kernel keeps in memory count as free, since it drops them when memory is
     needed. So does the swap space that a group can use.
     """
 
-    def __init__(self, groups: Path = GROUPS, of_process: Path = PROCESS_CGROUPS) -> None:
+    def __init__(self, groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> None:
         self._machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         self._groups = [
             kind(folder)
-            for folder in _find_cgroups("memory", groups, of_process)
+            for folder in _find_cgroups("memory", groups, cgroup_file)
             for kind in (_CgroupV1, _CgroupV2)
             if (folder / kind.limit).exists()
         ]
 
-    def look(self) -> Room | None:
+    def look(self) -> MemoryHeadroom | None:
         """Return the headroom of the fullest group; None if no group is known to have a limit."""
         headrooms = []
         for group in self._groups:
             limit = group.number(group.limit)
             if limit < self._machine:
                 with suppress(OSError):
-                    headrooms.append(Room(int(group.left(limit)), int(limit)))
+                    headrooms.append(MemoryHeadroom(int(group.left(limit)), int(limit)))
         return min(headrooms, default=None)
 
     def processes(self) -> list[int]:
@@ -130,11 +130,11 @@ class MemoryRoom:
         return []
 
 
-def is_crowded(room: MemoryRoom) -> bool:
+def is_memory_tight(room: CgroupMemory) -> bool:
     """Whether so much memory is used that processes without work should end."""
     now = room.look()
     if now is None:
-        return machine_is_short()
+        return is_machine_low_on_memory()
     return now.left_bytes < min(CROWDED_BYTES_MAX, now.limit_bytes // CROWDED_SHARE)
 
 
@@ -183,9 +183,9 @@ def _free_swap() -> int:
     return next((int(line.split()[1]) << 10 for line in lines if line.startswith("SwapFree:")), 0)
 
 
-def _read_cpu_quotas(groups: Path, of_process: Path) -> Iterator[float]:
+def _read_cpu_quotas(groups: Path, cgroup_file: Path) -> Iterator[float]:
     """Yield the limits of processor time, in processors."""
-    for folder in _find_cgroups("cpu", groups, of_process):
+    for folder in _find_cgroups("cpu", groups, cgroup_file):
         numbers = _read_numbers(folder / "cpu.max")
         numbers = numbers or [
             *_read_numbers(folder / "cpu.cfs_quota_us"),
@@ -195,10 +195,10 @@ def _read_cpu_quotas(groups: Path, of_process: Path) -> Iterator[float]:
             yield numbers[0] / numbers[1]
 
 
-def _find_cgroups(controller: str, groups: Path, of_process: Path) -> Iterator[Path]:
+def _find_cgroups(controller: str, groups: Path, cgroup_file: Path) -> Iterator[Path]:
     """Yield the folders of the process's groups and of all their parents."""
     try:
-        lines = of_process.read_text().splitlines()
+        lines = cgroup_file.read_text().splitlines()
     except OSError:
         return  # not Linux
     for line in lines:

@@ -135,9 +135,9 @@ def less(one: Any, other: Any) -> bool:
 
 def _is_less(one: Any, other: Any) -> bool:
     """Compare two values that are not both tuples or both lists."""
-    if one is None or is_nothing(other):
+    if one is None or is_missing(other):
         return one is None and other is not None
-    if is_nothing(one):
+    if is_missing(one):
         return True
     if isinstance(one, frozenset | set) or isinstance(other, frozenset | set):
         raise _incomparable(one, other)
@@ -149,7 +149,7 @@ def _is_less(one: Any, other: Any) -> bool:
         raise _incomparable(one, other) from error
 
 
-def is_nothing(value: Any) -> bool:
+def is_missing(value: Any) -> bool:
     """Whether the value is None, or the NA of pandas, which means a missing value of any type."""
     kind: Any = type(value)
     return value is None or (kind.__name__ == "NAType" and _is_of_library(kind))
@@ -207,7 +207,7 @@ def rank(value: Any) -> Any:
 
 
 def _rank_scalar(value: Any) -> tuple[Any, ...]:
-    if is_nothing(value):
+    if is_missing(value):
         return (_NONE if value is None else _NA,)
     kind: Any = type(value)
     if not _has_ranks(kind):
@@ -236,7 +236,7 @@ def _is_of_library(kind: Any) -> bool:
     return str(kind.__module__).partition(".")[0] in _LIBRARIES
 
 
-def ranks_of(values: Sequence[Any]) -> Key | None:
+def choose_sort_key(values: Sequence[Any]) -> Key | None:
     """Return the key function to sort ``values``; None if Python's ``<`` already has this order for
     them, or raises TypeError."""
     kinds = kinds_of(values)
@@ -282,7 +282,7 @@ def in_order(
         by = ranks if ranked is None else list(map(ranked, ranks))
         return sorted(range(len(by)), key=by.__getitem__, reverse=descending)
 
-    return [values[at] for at in by_rank(order, ranks)]
+    return [values[at] for at in call_with_sort_key(order, ranks)]
 
 
 def _in_order(values: list[Any], descending: bool) -> list[Any]:
@@ -291,18 +291,20 @@ def _in_order(values: list[Any], descending: bool) -> list[Any]:
         present = [value for value in values if value is not None]
         nones = [None] * (len(values) - len(present))
         values = present
-    ordered = by_rank(lambda ranked: sorted(values, key=ranked, reverse=descending), values)
+    ordered = call_with_sort_key(
+        lambda ranked: sorted(values, key=ranked, reverse=descending), values
+    )
     return ordered + nones if descending else nones + ordered
 
 
-def by_rank(compare: Callable[[Key | None], Result], values: Sequence[Any]) -> Result:
+def call_with_sort_key(compare: Callable[[Key | None], Result], values: Sequence[Any]) -> Result:
     """Return the result of ``compare``, which gets the key function to compare ``values`` with.
 
     Raises:
         IncomparableError: two of the values cannot be ordered.
         Exception: any exception that a class's own ``<`` raises.
     """
-    ranked = ranks_of(values)
+    ranked = choose_sort_key(values)
     if ranked is not Ranked:
         try:
             return compare(ranked)

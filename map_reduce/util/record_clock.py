@@ -18,7 +18,7 @@ _PAUSE: ContextVar[PauseClock] = ContextVar(
 )
 
 
-def beginning() -> AbstractContextManager[None]:
+def task_setup() -> AbstractContextManager[None]:
     """Wrap work that a function does for its task, not for its present record. Otherwise that
     record would seem heavy, and other records would be given to another worker, which would do the
     same work again."""
@@ -26,7 +26,7 @@ def beginning() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def pausing(pause: PauseClock) -> Iterator[None]:
+def using_clock_pause(pause: PauseClock) -> Iterator[None]:
     """Use ``pause`` to stop the clock in :func:`task_setup`."""
     token = _PAUSE.set(pause)
     try:

@@ -61,7 +61,7 @@ def remove(folder: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-class Scratch:
+class ScratchFolder:
     """A new temporary folder, deleted by :meth:`close`."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGHUP)
 SignalHandler = Callable[[int, FrameType | None], object]
 
 
-class Undisturbed:
+class DeferredSignals:
     """A context manager that delays signal handlers until its block ends.
 
     It can be nested, and does nothing in threads that run no signal handlers.
@@ -82,5 +82,5 @@ class Undisturbed:
             raise raised
 
 
-undisturbed = Undisturbed()
+deferred_signals = DeferredSignals()
 """The only instance, because a process has one main thread."""

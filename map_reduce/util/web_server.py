@@ -20,10 +20,10 @@ from map_reduce.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 """Pause between two checks for requests that take too long, and for the end of the server."""
 
-MAKES_ROOM_S = 0.5
+EVICTION_S_MAX = 0.5
 """A request that was ended frees its place within this time, if it only waited for its client."""
 
 
@@ -69,7 +69,7 @@ class WebServer(ThreadingHTTPServer):
                 "a free one"
             ) from error
         self._thread = threading.Thread(
-            target=self.serve_forever, args=[LOOK_S], name="map-reduce-web", daemon=True
+            target=self.serve_forever, args=[POLL_INTERVAL_S], name="map-reduce-web", daemon=True
         )
         self._thread.start()
 
@@ -96,7 +96,7 @@ class WebServer(ThreadingHTTPServer):
                 oldest = next(iter(self._started_s), None)
             if oldest is not None:
                 _abort(oldest)
-            if not self._free_slots.acquire(timeout=MAKES_ROOM_S):
+            if not self._free_slots.acquire(timeout=EVICTION_S_MAX):
                 self.shutdown_request(request)
                 return
         with self._lock:
@@ -115,7 +115,7 @@ class WebServer(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
-        """End requests that take too long; called every ``LOOK_S``."""
+        """End requests that take too long; called every ``POLL_INTERVAL_S``."""
         now_s = time.monotonic()
         with self._lock:
             late = [

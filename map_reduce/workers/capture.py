@@ -23,17 +23,17 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
 
 if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
 else:
-    stream_pipes = Late("map_reduce.workers.stream_pipes")
+    stream_pipes = LazyModule("map_reduce.workers.stream_pipes")
 
 
-ORDER, LOADS, LOADED, AGAIN = b"o", b"l", b"d", b"a"
+ORDER, LOADING, LOADED, RESTARTED = b"o", b"l", b"d", b"a"
 
 EVERYTHING = 1 << 62
 """A length that stands for all of a file."""
@@ -52,7 +52,7 @@ _OVERWRITTEN = (
 )
 
 
-def stdout_in(folder: Path) -> Path:
+def stdout_path(folder: Path) -> Path:
     """The file for standard output in a process's folder, until the process has opened it."""
     return folder / "stdout"
 
@@ -74,7 +74,7 @@ class OutputMarker:
 
     def open_stdout(self, folder: Path, *, through_pipes: bool = False) -> None:
         """Send standard output to its own file, which the node creates for the first attempt."""
-        path = stdout_in(folder)
+        path = stdout_path(folder)
         self._stdout = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
         path.unlink()
         os.dup2(self._stdout, 1)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import resource
 from typing import NamedTuple
 
-from map_reduce.util.descriptors import allow_open_files
+from map_reduce.util.descriptors import raise_open_files_limit
 
 
 class Limits(NamedTuple):
@@ -41,7 +41,7 @@ def confine(limits: Limits) -> None:
     if limits.open_files_max:
         bounds.append((resource.RLIMIT_NOFILE, limits.open_files_max))
     else:
-        allow_open_files(DEFAULT_LIMITS.open_files_max)
+        raise_open_files_limit(DEFAULT_LIMITS.open_files_max)
     for kind, most in bounds:
         _, hard = resource.getrlimit(kind)
         bound = most if hard == resource.RLIM_INFINITY else min(most, hard)

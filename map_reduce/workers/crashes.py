@@ -12,18 +12,23 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
-from map_reduce.execution.error_text import memory_advice, on, said, sendable
-from map_reduce.execution.failures import failed_with, let_go
+from map_reduce.execution.error_text import (
+    format_attempt,
+    format_error,
+    memory_advice,
+    sanitize_text,
+)
+from map_reduce.execution.failures import release_frames, to_failed_outcome
 from map_reduce.execution.faults import Fault, classify
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt
-from map_reduce.workers.trace_file import Noted
+from map_reduce.workers.trace_file import TraceEntry
 
 
 class AttemptPosition(NamedTuple):
     """Where an attempt was when it ended."""
 
-    trace_entry: Noted | None  # the exact record, if the attempt was traced
+    trace_entry: TraceEntry | None  # the exact record, if the attempt was traced
     current: str = ""  # as it last reported
     records: int = 0
 
@@ -39,11 +44,13 @@ class AttemptPosition(NamedTuple):
         trace_entry = self.trace_entry
         if trace_entry is None:
             return None
-        bad = BadRecord(sendable(trace_entry.where), sendable(trace_entry.record), error)
+        bad = BadRecord(sanitize_text(trace_entry.where), sanitize_text(trace_entry.record), error)
         return Suspect(trace_entry.phase, trace_entry.position, bad, cause, sure)
 
 
-def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: float) -> Failed:
+def describe_timeout(
+    order: StartAttempt, node: str, position: AttemptPosition, now_s: float
+) -> Failed:
     """Describe an attempt that exceeded its time limit and was killed.
 
     A record that took half of the time is surely the cause. Otherwise the last record may just have
@@ -59,7 +66,7 @@ def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: 
         TaskTimeoutError,
         summary,
         position.describe(),
-        on(node, order.attempt),
+        format_attempt(node, order.attempt),
         "if this work needs more time, raise the limit for the job, as in Options(timeout_s=600), "
         "or for all jobs with MAX_TASK_TIMEOUT (environment variable MR_MAX_TASK_TIMEOUT, in "
         "seconds)",
@@ -68,7 +75,7 @@ def timed_out(order: StartAttempt, node: str, position: AttemptPosition, now_s: 
     )
 
 
-def died(
+def describe_crash(
     order: StartAttempt, node: str, cause_of_exit: str, killed: bool, position: AttemptPosition
 ) -> Failed:
     """Describe an attempt whose process has ended; ``cause_of_exit`` says what is known about that.
@@ -76,7 +83,7 @@ def died(
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
     summary = f"the worker process ended: {cause_of_exit}"
-    where = (position.describe(), on(node, order.attempt))
+    where = (position.describe(), format_attempt(node, order.attempt))
     if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
@@ -84,17 +91,21 @@ def died(
     return _failed(WorkerDiedError, summary, *where, retry=True, suspect=suspect, is_local=is_local)
 
 
-def not_started(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:
+def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:
     """Describe an attempt for which no process could be started."""
     summary = f"no worker process could be started in {tries} tries: {reason}"
-    return _failed(JobError, summary, on(node, order.attempt), retry=True, is_local=True)
+    return _failed(
+        JobError, summary, format_attempt(node, order.attempt), retry=True, is_local=True
+    )
 
 
-def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: int = 0) -> Failed:
+def describe_exception(
+    error: BaseException, attempt: AttemptId, node: str, memory_mb_max: int = 0
+) -> Failed:
     """Turn an exception that escaped from an attempt into its outcome."""
-    where = on(node, attempt)
+    where = format_attempt(node, attempt)
     if isinstance(error, MapReduceError):
-        return failed_with(error, attempt, node)
+        return to_failed_outcome(error, attempt, node)
     if not isinstance(error, Exception):
         summary = (
             f"user code raised {type(error).__name__}({error}), which is meant to end a program, "
@@ -102,7 +113,7 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
         )
         return _failed(UserCodeError, summary, where)
     if isinstance(error, MemoryError):
-        let_go(error)
+        release_frames(error)
         summary = "MemoryError: the task does not fit in memory"
         return _failed(UserCodeError, summary, where, memory_advice(memory_mb_max), retry=True)
     if isinstance(error, RecursionError):
@@ -110,7 +121,7 @@ def escaped(error: BaseException, attempt: AttemptId, node: str, memory_mb_max: 
         return _failed(UserCodeError, summary, where)
     trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:
-        return _failed(JobError, said(error), where, retry=True, is_local=True)
+        return _failed(JobError, format_error(error), where, retry=True, is_local=True)
     return _failed(JobError, "an error in map-reduce itself", where, trace, retry=True)
 
 
@@ -123,5 +134,5 @@ def _failed(
     is_local: bool = False,
 ) -> Failed:
     lines = [summary, *(f"  {line}" for line in where if line)]
-    failure = Failure(kind.__name__, sendable("\n".join(lines)))
+    failure = Failure(kind.__name__, sanitize_text("\n".join(lines)))
     return Failed(failure, retry=retry, suspect=suspect, is_local=is_local)

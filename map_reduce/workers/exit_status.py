@@ -7,10 +7,10 @@ import signal
 EXIT_CONNECTION_CLOSED = 113
 """A worker process exits so if user code has closed its connection."""
 
-EXIT_NOT_ALONE = 114
+EXIT_HAS_THREADS = 114
 """A fork server exits so if it has other threads."""
 
-EXIT_NOT_BORN = 115
+EXIT_START_FAILED = 115
 """A worker exits so if it could not start. The reason is in its error file."""
 
 _SIGNALS = {
@@ -23,7 +23,7 @@ _SIGNALS = {
 }
 
 
-def greedy_in_words(used_mb: int, limit_mb: int) -> str:
+def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
     """Say why a process was ended before memory ran out, and what to do."""
     return (
         f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node's "
@@ -32,7 +32,7 @@ def greedy_in_words(used_mb: int, limit_mb: int) -> str:
     )
 
 
-def exit_in_words(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe how a process ended, from an exit status as in ``Popen.returncode``."""
     if status == EXIT_CONNECTION_CLOSED:
         return "the task closed file descriptors that it had not opened and that the process needs"

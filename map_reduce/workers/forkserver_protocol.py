@@ -18,16 +18,16 @@ SERVING = b"S"
 KILL = b"K"
 """To the fork server, on a handle."""
 
-GREEDY = b"G"
+OOM_KILLED = b"G"
 """On a handle: the worker is being ended, since memory was running out. With the MiB that it used,
 and the limit."""
 
-BORN = b"B"
+FORKED = b"B"
 """On a handle, with the process id."""
 
 ENDED = b"E"
 """On a handle, with the exit status as in ``Popen.returncode``. The last message."""
 
-SAID_BYTES_MAX = 32
-ORDERS_BYTES_MAX = 100 << 10
+MESSAGE_BYTES_MAX = 32
+OPTIONS_BYTES_MAX = 100 << 10
 DESCRIPTORS_PER_FORK = 4

@@ -112,7 +112,7 @@ FromWorker = Ready | Imported | Report | GaveBack | Recalled | Ended
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 
-def framed(message: _Frame) -> bytes:
+def encode_frame(message: _Frame) -> bytes:
     """Encode one frame.
 
     Raises:
@@ -175,12 +175,12 @@ class FrameReader(Generic[T]):
             yield message
 
 
-def worker_side() -> FrameReader[ToWorker]:
+def worker_frame_reader() -> FrameReader[ToWorker]:
     """Reads the messages to a worker process."""
     return FrameReader(_decoder(ToWorker))
 
 
-def daemon_side() -> FrameReader[FromWorker]:
+def node_frame_reader() -> FrameReader[FromWorker]:
     """Reads the messages from a worker process."""
     return FrameReader(_decoder(FromWorker))
 

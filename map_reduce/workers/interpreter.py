@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from subprocess import Popen
     from typing import Any
 
-HAS_TEMPLATES = sys.platform.startswith("linux")
+HAS_FORK_SERVER = sys.platform.startswith("linux")
 """On other systems, a fork of a process that has not executed another program is not reliable: on
 macOS, system libraries start threads of their own."""
 
@@ -40,7 +40,7 @@ _BOOT = (
 )
 
 
-def inherited() -> tuple[object, ...]:
+def inherited_state() -> tuple[object, ...]:
     """Return the state that a new interpreter inherits from this process and keeps.
 
     It takes about 20 microseconds, once for each job.
@@ -75,7 +75,7 @@ def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[
     }
 
 
-def environment_for(
+def worker_environment(
     hash_seed: int = 0, wanted: frozenset[str] = frozenset(), user_variables: Mapping[str, str] = {}
 ) -> dict[str, str]:
     """The environment of an interpreter that starts now."""
@@ -131,15 +131,15 @@ def _open_unnamed_file() -> int:
         return os.dup(file.fileno())
 
 
-class Beginning:
+class PrestartedInterpreter:
     """The interpreter of a fork server. It imports what workers need, and then waits for its
     options.
 
     Its options can be chosen later, but its environment and user cannot.
 
     Args:
-        origin: what :func:`inherited` returned before the environment was read. Another thread can
-            change either meanwhile.
+        origin: what :func:`inherited_state` returned before the environment was read. Another
+            thread can change either meanwhile.
 
     Raises:
         OSError: the interpreter cannot be started.
@@ -172,7 +172,7 @@ class Beginning:
 
     def matches(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:
         """Whether an interpreter started now would be the same."""
-        return self._started_with == (environment, as_user) and self.origin == inherited()
+        return self._started_with == (environment, as_user) and self.origin == inherited_state()
 
     def end(self) -> None:
         """Kill and reap the interpreter, unless that was done."""

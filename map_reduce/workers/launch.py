@@ -13,7 +13,7 @@ from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
 from map_reduce.workers.user import WorkerUser
 
 
-class Launch(NamedTuple):
+class LaunchSettings(NamedTuple):
     """The settings with which all worker processes of a pool start.
 
     ``niceness`` lowers the workers' priority, so that the daemons on the machine stay responsive
@@ -30,10 +30,10 @@ class Launch(NamedTuple):
 
     def environment(self) -> Mapping[str, str]:
         """The environment of an interpreter that starts now."""
-        from map_reduce.workers.interpreter import environment_for  # late: only nodes need it
+        from map_reduce.workers.interpreter import worker_environment  # late: only nodes need it
 
         user_variables = {} if self.user is None else self.user.environment
-        return environment_for(self.hash_seed, self.variables, user_variables)
+        return worker_environment(self.hash_seed, self.variables, user_variables)
 
     def as_user(self) -> Mapping[str, Any]:
         """The arguments of ``Popen`` that set the user."""

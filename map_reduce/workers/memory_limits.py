@@ -27,10 +27,10 @@ SPARE_BYTES = 8 << 20
 CLOSE_SHARE = 0.5
 """If more than this share of the limit is in use, it is checked more often."""
 
-CLOSE_LOOK_S = 0.005
+CLOSE_CHECK_S = 0.005
 
 
-def lower_of(first_mb: int, other_mb: int) -> int:
+def lower_limit(first_mb: int, other_mb: int) -> int:
     """The lower of two limits; 0 means no limit."""
     return min(filter(None, (first_mb, other_mb)), default=0)
 
@@ -65,7 +65,7 @@ class MemoryBound:
 
     def pause_s(self, usual_s: float) -> float:
         """How long to wait until the next check."""
-        return min(usual_s, CLOSE_LOOK_S) if self._is_close else usual_s
+        return min(usual_s, CLOSE_CHECK_S) if self._is_close else usual_s
 
     def check(self) -> None:
         """Adjust the kernel's limit. Can be called from any thread."""

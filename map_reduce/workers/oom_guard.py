@@ -35,18 +35,18 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple, Protocol
 
-from map_reduce.util.machine import MemoryRoom, memory_of
+from map_reduce.util.machine import CgroupMemory, read_process_memory
 
 ALL_FILL_BYTES_PER_S, FEW_FILL_BYTES_PER_S = 16 << 30, 4 << 30
 """Twice as much as workers can fill in a second, on all processors of a large machine and on one or
 two. A guard that checked more often than needed would use up its share of a busy processor, and
 then have to wait."""
 
-LITTLE_SHARE, LITTLE_BYTES_MAX = 8, 128 << 20
+LOW_SHARE, LOW_BYTES_MAX = 8, 128 << 20
 """Memory is low if less than one part in ``LOW_SHARE`` of the limit is left, but at most
 ``LOW_BYTES_MAX``. While memory is short, each running worker needs this much room."""
 
-HARDLY_SHARE = 2
+CRITICAL_SHARE = 2
 """Memory is critical if the low amount, divided by this, is left."""
 
 REACTION_S = 0.01
@@ -61,7 +61,7 @@ FORGET_S = 5.0
 IDLE_BYTES = 32 << 20
 """What a worker uses before its first attempt. Most of it is shared with others."""
 
-LOOK_S_MIN, LOOK_S_MAX = 0.001, 0.5
+CHECK_S_MIN, CHECK_S_MAX = 0.001, 0.5
 
 FREED_WITHIN_S = 1.0
 """The others stay stopped for so long at most, until the memory of an ended worker is free."""
@@ -71,8 +71,8 @@ OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
 their node, which may have been started with a score of its own."""
 
 
-class Guarded(Protocol):
-    """A worker process that a :class:`Warden` can pause and end, with all that it has started."""
+class GuardedWorker(Protocol):
+    """A worker process that a :class:`OomGuard` can pause and end, with all that it has started."""
 
     @property
     def pid(self) -> int:
@@ -89,7 +89,7 @@ class Guarded(Protocol):
         """Send a signal, unless it has ended."""
 
 
-class OneProcessor:
+class ProcessorPinning:
     """Pins workers to the processor of their guard: while the guard runs, none of them does."""
 
     def __init__(self) -> None:
@@ -123,7 +123,7 @@ def _list_threads(workers: Collection[int], processes: Collection[int]) -> Itera
                 yield from map(int, os.listdir(f"/proc/{pid}/task"))
 
 
-class Warden:
+class OomGuard:
     """Keeps worker processes from using up the memory of their container.
 
     Args:
@@ -136,14 +136,14 @@ class Warden:
 
     def __init__(
         self,
-        room: MemoryRoom,
+        room: CgroupMemory,
         now_s: Callable[[], float] = time.monotonic,
-        find_largest: Callable[[Collection[int], Collection[int]], Greediest] | None = None,
-        processor: OneProcessor | None = None,
+        find_largest: Callable[[Collection[int], Collection[int]], LargestWorker] | None = None,
+        processor: ProcessorPinning | None = None,
     ) -> None:
         self._room = room
         self._now_s = now_s
-        self._find_largest = find_largest or greediest_of
+        self._find_largest = find_largest or find_largest_worker
         self._checked_s = self._late_s = 0.0
         self._left_bytes = 0  # at the last check
         self._stopped: set[int] = set()
@@ -151,9 +151,9 @@ class Warden:
         self.is_short = False
         self.wait_s: float | None = 0.0 if room.look() else None
         """How long to wait until the next check; None: there is no limit to watch."""
-        self._processor = processor or OneProcessor()
+        self._processor = processor or ProcessorPinning()
 
-    def check(self, workers: Collection[Guarded]) -> None:
+    def check(self, workers: Collection[GuardedWorker]) -> None:
         """Check how much memory is left, and act as the table in the module's docstring says."""
         by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
         if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
@@ -163,10 +163,10 @@ class Warden:
         passed_s = now_s - self._checked_s
         late_s = passed_s - self.wait_s if self._left_bytes else 0.0  # else this is the first check
         self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / FORGET_S))
-        filled_per_s = (self._left_bytes - left) / max(passed_s, LOOK_S_MIN)
+        filled_per_s = (self._left_bytes - left) / max(passed_s, CHECK_S_MIN)
         next_bytes = filled_per_s * (max(0.0, late_s) + REACTION_S)
         self._checked_s, self._left_bytes = now_s, left
-        low_bytes = min(LITTLE_BYTES_MAX, room.limit_bytes // LITTLE_SHARE)
+        low_bytes = min(LOW_BYTES_MAX, room.limit_bytes // LOW_SHARE)
         if left < max(low_bytes, FEW_FILL_BYTES_PER_S * (self._late_s + REACTION_S)):
             self._short_until_s = now_s + SHORT_S
         if self.is_short != (now_s < self._short_until_s):
@@ -174,12 +174,12 @@ class Warden:
             change = self._processor.pin if self.is_short else self._processor.unpin
             change(by_pid, self._room.processes())
         per_s = FEW_FILL_BYTES_PER_S if self.is_short else ALL_FILL_BYTES_PER_S
-        self.wait_s = min(LOOK_S_MAX, max(LOOK_S_MIN, left / per_s))
+        self.wait_s = min(CHECK_S_MAX, max(CHECK_S_MIN, left / per_s))
         is_awaited = any(worker.oom_kill for worker in workers)  # its memory will soon be free
         if is_awaited and now_s < self._stopped_until_s:
             self._stop(by_pid)
             return
-        if left < max(low_bytes // HARDLY_SHARE, next_bytes):
+        if left < max(low_bytes // CRITICAL_SHARE, next_bytes):
             largest = self._find_largest(by_pid, self._room.processes())
             if largest.filled_bytes >= low_bytes:
                 used_mb, limit_mb = largest.used_bytes >> 20, room.limit_bytes >> 20
@@ -187,10 +187,10 @@ class Warden:
                 self._stopped_until_s = now_s + FREED_WITHIN_S
                 self._stop(by_pid)
                 return
-            self.wait_s = LOOK_S_MAX  # others have filled the memory
+            self.wait_s = CHECK_S_MAX  # others have filled the memory
         self._continue(by_pid)
 
-    def _continue(self, by_pid: Mapping[int, Guarded]) -> None:
+    def _continue(self, by_pid: Mapping[int, GuardedWorker]) -> None:
         """Let stopped workers go on; while memory is short, one after each check. If all go on at
         once, Linux lets each of them catch up before the guard has its turn: 20 workers have
         delayed the next check by 0.6 s."""
@@ -201,7 +201,7 @@ class Warden:
         if self._stopped:
             self.wait_s = min(self.wait_s or 0.0, REACTION_S)
 
-    def _stop(self, by_pid: Mapping[int, Guarded]) -> None:
+    def _stop(self, by_pid: Mapping[int, GuardedWorker]) -> None:
         """Stop these workers, also those that have just been started."""
         for pid in by_pid.keys() - self._stopped:
             by_pid[pid].signal(signal.SIGSTOP)
@@ -217,7 +217,7 @@ def oom_score_of_workers() -> int:
         os.close(file)
 
 
-class Greediest(NamedTuple):
+class LargestWorker(NamedTuple):
     """The worker that uses most memory, and how much, with all that it has started.
 
     ``filled_bytes``: what all workers use beyond idle ones. All are 0 if a worker of another node
@@ -229,22 +229,22 @@ class Greediest(NamedTuple):
     filled_bytes: int = 0
 
 
-def greediest_of(
+def find_largest_worker(
     workers: Collection[int], processes: Collection[int], idle_bytes: int = IDLE_BYTES
-) -> Greediest:
+) -> LargestWorker:
     """Find the worker that uses most memory, by asking the kernel about all ``processes`` of the
     container."""
     used: Counter[int] = Counter()
     for pid in {*workers, *processes}:
         with contextlib.suppress(OSError):  # it has just ended
-            used[os.getpgid(pid)] += memory_of(pid)
+            used[os.getpgid(pid)] += read_process_memory(pid)
     for pid, used_bytes in used.most_common():
         if pid in workers:
             filled_bytes = sum(max(0, used[worker] - idle_bytes) for worker in workers)
-            return Greediest(pid, used_bytes, filled_bytes)
+            return LargestWorker(pid, used_bytes, filled_bytes)
         if _is_worker(pid):
             break
-    return Greediest()
+    return LargestWorker()
 
 
 def _is_worker(pid: int) -> bool:

@@ -14,7 +14,7 @@ def signal_group(leader: int, number: int = signal.SIGKILL) -> None:
         os.killpg(leader, number)
 
 
-class Process(Protocol):
+class SpawnedProcess(Protocol):
     """A worker process as seen by its parent: it ends or is killed, and is reaped."""
 
     @property

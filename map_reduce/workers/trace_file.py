@@ -22,7 +22,7 @@ _WHERE_CHARACTERS_MAX = 1000
 _SEPARATOR = "\0"
 
 
-class Noted(NamedTuple):
+class TraceEntry(NamedTuple):
     """A record or key that a worker has started to process."""
 
     phase: str  # "map", or "reduce" for a key
@@ -37,7 +37,7 @@ class Noted(NamedTuple):
         return _SEPARATOR.join((self.phase, *numbers, where, self.record))
 
     @classmethod
-    def parse(cls, text: str) -> Noted | None:
+    def parse(cls, text: str) -> TraceEntry | None:
         """Parse the result of :meth:`text`. Returns None for any other text."""
         parts = text.split(_SEPARATOR, 4)
         try:
@@ -47,7 +47,7 @@ class Noted(NamedTuple):
             return None
 
 
-class Note:
+class TraceWriter:
     """Writes the trace file, in the worker process."""
 
     def __init__(self, path: Path) -> None:
@@ -72,7 +72,7 @@ class Note:
         self._pages.close()
 
 
-def read_note(path: Path) -> str:
+def read_trace(path: Path) -> str:
     """The last complete text in the file; "" if there is no text or no file."""
     try:
         # User code may have replaced the file, for example by a link or a pipe.

@@ -13,13 +13,13 @@ from itertools import chain
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, shortened
-from map_reduce.writers.formats import unfit
-from map_reduce.writers.text import encoded
+from map_reduce.writers.formats import unwritable_error
+from map_reduce.writers.text import encode_lines
 
 _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
 
-def pyarrow() -> Any:
+def require_pyarrow() -> Any:
     """Import and return pyarrow. Raises ConfigError if it is not installed."""
     try:
         import pyarrow as pa
@@ -30,10 +30,10 @@ def pyarrow() -> Any:
     return pa
 
 
-def fitting(key: Any, value: Any) -> Any:
+def check_fits_table(key: Any, value: Any) -> Any:
     """Return the value, if it and its key fit into columns. Raises OutputError otherwise."""
     if not (_is_plain(key) and _is_plain(value)):
-        table_of([key], [value])
+        build_table([key], [value])
     return value
 
 
@@ -43,7 +43,9 @@ def _is_plain(cell: Any) -> bool:
     return type(cell) in _PLAIN or (type(cell) is int and cell.bit_length() < 64)
 
 
-def table_of(keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | None = None) -> Any:
+def build_table(
+    keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | None = None
+) -> Any:
     """Return a table with a row for each result.
 
     Args:
@@ -53,7 +55,7 @@ def table_of(keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | 
         ConfigError: the number of names is wrong, or pyarrow is not installed.
         OutputError: the values of a column have no common type; the message names the result.
     """
-    pa = pyarrow()
+    pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
     columns = _split_into_columns("key", keys)
@@ -87,7 +89,7 @@ def _array(cells: Sequence[Any]) -> Any:
     except UnicodeEncodeError:  # half a surrogate pair, or an undecodable byte
         return exact_array(
             [
-                encoded([cell]).decode("utf-8", "replace") if isinstance(cell, str) else cell
+                encode_lines([cell]).decode("utf-8", "replace") if isinstance(cell, str) else cell
                 for cell in cells
             ]
         )
@@ -135,4 +137,4 @@ def _column_type_error(
         f"column {name!r} cannot hold this value together with the earlier ones "
         f"({shortened(str(error), 150)})"
     )
-    return unfit("a row of a table", keys[fit], values[fit], reason)
+    return unwritable_error("a row of a table", keys[fit], values[fit], reason)

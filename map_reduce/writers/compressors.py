@@ -15,7 +15,7 @@ class Compressor(Protocol):
     def flush(self) -> bytes: ...
 
 
-def packer(packing: str) -> Compressor:
+def make_compressor(packing: str) -> Compressor:
     """Return a compressor for one of :data:`PACKINGS`. Raises ConfigError if it is not
     installed."""
     if packing == "gz":
@@ -23,7 +23,7 @@ def packer(packing: str) -> Compressor:
 
         return zlib.compressobj(wbits=16 + zlib.MAX_WBITS)
     try:
-        compressor: Compressor = zstd().ZstdCompressor()
+        compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
         raise ConfigError(
             "to save results compressed with Zstandard, run pip install 'map-reduce[zstd]' here "
@@ -32,7 +32,7 @@ def packer(packing: str) -> Compressor:
     return compressor
 
 
-def zstd() -> Any:
+def import_zstd() -> Any:
     """Return the module for Zstandard. Raises ImportError if there is none."""
     try:
         from compression import zstd as module  # type: ignore[import-not-found]  # Python 3.14

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened
-from map_reduce.writers.compressors import packer
+from map_reduce.writers.compressors import make_compressor
 
 TEXT_FORMATS = ("jsonl", "text", "csv", "csv-raw", "lines")
 """The formats that are text."""
 
 
-BY_TASKS = (*TEXT_FORMATS, "parquet")
+TASK_FORMATS = (*TEXT_FORMATS, "parquet")
 """The formats in which reduce tasks can write their results."""
 
 
-FORMATS = (*BY_TASKS, "pickle")
+FORMATS = (*TASK_FORMATS, "pickle")
 """All formats. Only the client writes pickles."""
 
 
@@ -36,7 +36,7 @@ def check_format(format: str, allowed: tuple[str, ...] = FORMATS) -> None:
     if packing:
         if base == "parquet":
             raise ConfigError("Parquet files are already compressed: save results as 'parquet'")
-        packer(packing)
+        make_compressor(packing)
     if base == "parquet":
         from importlib.util import find_spec  # late: few jobs need it
 
@@ -50,7 +50,7 @@ def split_format(format: str) -> tuple[str, str]:
     return base, packing
 
 
-def unfit(target: str, key: Any, value: Any, reason: str) -> OutputError:
+def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:
     """Return the error for a result that cannot be written in a format."""
     result = shortened(f"{key!r}: {value!r}")
     return OutputError(

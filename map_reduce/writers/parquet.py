@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import OutputError, shortened
-from map_reduce.writers.arrow import pyarrow, table_of
+from map_reduce.writers.arrow import build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""
@@ -33,15 +33,15 @@ def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
     remaining = iter(tables())
     first = next(remaining, None)
     if first is None:
-        first = table_of([], [])
+        first = build_table([], [])
     if not _write(path, chain((first,), remaining), first.schema):
         schema = _unify_schemas({table.schema for table in tables()})
         _write(path, (_cast_table(table, schema) for table in tables()), schema)
 
 
-def align(paths: Sequence[Path]) -> None:
+def align_schemas(paths: Sequence[Path]) -> None:
     """Give all these files the same columns. Raises as :func:`write_parquet`."""
-    pyarrow()
+    require_pyarrow()
     from pyarrow import parquet
 
     schemas = {path: parquet.read_schema(path) for path in paths}
@@ -67,7 +67,7 @@ def _groups(file: Any) -> Iterable[Any]:
 
 def _unify_schemas(schemas: set[Any]) -> Any:
     """Return columns for all results."""
-    pa = pyarrow()
+    pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import prefer_decimals
 
     unify = partial(pa.unify_schemas, promote_options="permissive")

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from map_reduce.writers.formats import unfit
+from map_reduce.writers.formats import unwritable_error
 
 LineFormat = Callable[[Any, Any], str]
 """Returns the text for a key and its result, with its line end. Raises OutputError."""
@@ -26,7 +26,7 @@ _QUOTED_CHARACTERS = "\r\n;\t"
 _LONE_SURROGATES = "[\ud800-\udc7f\udd00-\udfff]"
 
 
-def line_of(format: str) -> LineFormat:
+def line_formatter(format: str) -> LineFormat:
     """Return the function that writes a line, for one of :data:`TEXTS`."""
     return _FORMATTERS[format]()
 
@@ -40,7 +40,7 @@ def _jsonl() -> LineFormat:
         try:
             return encode([key, value]) + "\n"
         except (TypeError, ValueError, RecursionError) as error:
-            raise unfit("JSON", key, value, str(error)) from error
+            raise unwritable_error("JSON", key, value, str(error)) from error
 
     return line
 
@@ -50,9 +50,9 @@ def _text() -> LineFormat:
         key_text = str(key)
         text = f"{key_text}\t{value!s}"
         if "\n" in text or "\r" in text:
-            raise unfit("a line of text", key, value, "it contains a line end")
+            raise unwritable_error("a line of text", key, value, "it contains a line end")
         if "\t" in key_text:
-            raise unfit(
+            raise unwritable_error(
                 "a line of text",
                 key,
                 value,
@@ -94,7 +94,9 @@ def _csv(*, raw: bool = False) -> LineFormat:
                 row[at] = plain = to_scalar(column)
                 if plain is UNKNOWN:
                     kind = type(column).__name__
-                    raise unfit("a row of CSV", key, value, f"a column cannot be a {kind}")
+                    raise unwritable_error(
+                        "a row of CSV", key, value, f"a column cannot be a {kind}"
+                    )
                 column = plain
             if not raw and isinstance(column, str) and _looks_like_formula(column):
                 row[at] = f"'{column}"
@@ -120,9 +122,9 @@ def _lines() -> LineFormat:
             text = "\n".join([*lines, ""])
         except TypeError as error:
             reason = f"neither a str nor a list of them: {error}"
-            raise unfit("lines", key, value, reason) from error
+            raise unwritable_error("lines", key, value, reason) from error
         if text.count("\n") != len(lines) or "\r" in text:
-            raise unfit("lines", key, value, "it contains a line end")
+            raise unwritable_error("lines", key, value, "it contains a line end")
         return text
 
     return line
@@ -137,7 +139,7 @@ _FORMATTERS: dict[str, Callable[[], LineFormat]] = {
 }
 
 
-def encoded(lines: list[str]) -> bytes:
+def encode_lines(lines: list[str]) -> bytes:
     """Return the bytes of a file with these lines.
 
     Bytes that were read with ``errors="surrogateescape"`` are written unchanged. Half a surrogate

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from map_reduce.blocks.pieces import Pieces
-from map_reduce.blocks.store import unwatched
+from map_reduce.blocks.pieces import ReceivedRanges
+from map_reduce.blocks.store import ignore_change
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import digest_of
@@ -83,13 +83,13 @@ class Store:
     """
 
     def __init__(
-        self, disk: Disk, discards: Callable[[str], None] = unwatched, *, checks: bool = True
+        self, disk: Disk, discards: Callable[[str], None] = ignore_change, *, checks: bool = True
     ) -> None:
         self._disk = disk
         self._checks = checks
         self._discards = discards
-        self._changed: Callable[[str], None] = unwatched
-        self._partial: dict[str, tuple[BlockRef, bytearray, Pieces]] = {}
+        self._changed: Callable[[str], None] = ignore_change
+        self._partial: dict[str, tuple[BlockRef, bytearray, ReceivedRanges]] = {}
         for name, file in list(disk.files.items()):
             if len(file.data) != file.ref.size_bytes:
                 disk.put_aside(name)
@@ -102,7 +102,7 @@ class Store:
             raise OSError("no space left on device")
         entry = self._partial.get(ref.name)
         if entry is None or entry[0] != ref:
-            entry = (ref, bytearray(ref.size_bytes), Pieces(ref.size_bytes))
+            entry = (ref, bytearray(ref.size_bytes), ReceivedRanges(ref.size_bytes))
             self._partial[ref.name] = entry
         _, buffer, pieces = entry
         pieces.add(offset, len(data))

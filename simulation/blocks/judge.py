@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from map_reduce.blocks.transfer import Stored
+from map_reduce.blocks.transfer import StoreResult
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.ring.member import RingMember
@@ -99,7 +99,7 @@ class BlockJudge:
     def history(self, ref: BlockRef, content: bytes) -> BlockHistory:
         return self.histories.setdefault(ref.name, BlockHistory(ref, content))
 
-    def acknowledged(self, name: str, stored: Stored) -> None:
+    def acknowledged(self, name: str, stored: StoreResult) -> None:
         """A user was told that the block is stored."""
         history = self.histories[name]
         history.acknowledged = True
@@ -122,7 +122,7 @@ class BlockJudge:
     def over(self, name: str) -> bool:
         """Whether the end of a job has deleted the block."""
         blocks = self._ended_jobs.get(names.job_of(name))
-        return blocks is not None and (blocks or names.is_only_for_running(name))
+        return blocks is not None and (blocks or names.is_temporary(name))
 
     def changed(self, number: int, name: str) -> None:
         """A copy was added to a node's disk, or removed."""

@@ -8,11 +8,11 @@ group die, at the same instant or one after the other, with time for repair.
 from __future__ import annotations
 
 from map_reduce.messages.identifiers import Address, distance, identifier_of
-from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.plan import PlanEvent
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.blocks.plan import BlockKind, BlockPlan
 from simulation.blocks.run import draw_block, run_plan
-from simulation.ring.plan import Kind
+from simulation.ring.plan import RingActKind
 from simulation.verdict import Verdict
 
 NODES = 10
@@ -30,28 +30,28 @@ def group_of(seed: int, number: int) -> list[int]:
 
 
 def plan_deaths(
-    seed: int, deaths: list[int], *, keepers: int = 5, apart_s: int = 0, data_folders: bool = False
+    seed: int, deaths: list[int], *, holders: int = 5, apart_s: int = 0, data_folders: bool = False
 ) -> BlockPlan:
     """A plan in which nodes of the first block's group die.
 
     Args:
         deaths: which of them, by their place in the group.
-        keepers: how many members acknowledge the first block: the first ones of the group.
+        holders: how many members acknowledge the first block: the first ones of the group.
         apart_s: from one death to the next.
         data_folders: nodes crash, and are restarted at the end.
     """
     group = group_of(seed, 0)
-    acts: list[Act] = [Act(0, Kind.SETTLE, (NODES,))]
+    acts: list[PlanEvent] = [PlanEvent(0, RingActKind.SETTLE, (NODES,))]
     full_us = 2 * SECOND_US
-    acts += [Act(SECOND_US, BlockKind.FULL, (node,), full_us) for node in group[keepers:]]
-    acts.append(Act(SECOND_US + 1, BlockKind.PUT, (group[0], 0)))
-    acts += [Act(4 * SECOND_US, BlockKind.PUT, (0, number)) for number in range(1, BLOCKS)]
-    at_us = 5 * SECOND_US if keepers == REPLICAS else SECOND_US + 900_000
+    acts += [PlanEvent(SECOND_US, BlockKind.FULL, (node,), full_us) for node in group[holders:]]
+    acts.append(PlanEvent(SECOND_US + 1, BlockKind.PUT, (group[0], 0)))
+    acts += [PlanEvent(4 * SECOND_US, BlockKind.PUT, (0, number)) for number in range(1, BLOCKS)]
+    at_us = 5 * SECOND_US if holders == REPLICAS else SECOND_US + 900_000
     for place in deaths:
         if data_folders:
-            acts.append(Act(at_us, Kind.CRASH, (group[place],)))
+            acts.append(PlanEvent(at_us, RingActKind.CRASH, (group[place],)))
         else:
-            acts.append(Act(at_us, BlockKind.LOSE, (group[place],)))
+            acts.append(PlanEvent(at_us, BlockKind.LOSE, (group[place],)))
         at_us += apart_s * SECOND_US
     acts.sort(key=lambda act: act.at_us)
     persistent = frozenset(range(NODES)) if data_folders else frozenset[int]()
@@ -72,8 +72,8 @@ def table(seeds: int) -> list[str]:
     ]
     for deaths in range(1, REPLICAS + 1):
         cells = []
-        for keepers in (5, 3):
-            plans = [plan_deaths(s, list(range(deaths)), keepers=keepers) for s in range(seeds)]
+        for holders in (5, 3):
+            plans = [plan_deaths(s, list(range(deaths)), holders=holders) for s in range(seeds)]
             lost = [blocks_lost(run_plan(plan)) for plan in plans]
             cells.append(f"{sum(map(bool, lost))} of {seeds}")
         lines.append(f"| {deaths} | {cells[0]} | {cells[1]} |")

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from map_reduce.blocks.anti_entropy import ArcPlan
-from map_reduce.blocks.effects import BlockProcedure, Keep
-from map_reduce.blocks.handoff import MovePlan, plan_strays
-from map_reduce.blocks.repair_plan import BlockKeeper, KeeperReport
-from map_reduce.blocks.transfer import Stored, read, request, send, store
+from map_reduce.blocks.effects import BlockProcedure, StorePiece
+from map_reduce.blocks.handoff import HandoffPlan, plan_strays
+from map_reduce.blocks.repair_plan import RepairPlanner, RepairReport
+from map_reduce.blocks.transfer import StoreResult, read, request, send, store
 from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -42,7 +42,7 @@ def store_once(
     replicas: int,
     me: Member | None = None,
     piece_bytes: int,
-) -> BlockProcedure[Stored]:
+) -> BlockProcedure[StoreResult]:
     """Acknowledges a block with the first copy."""
     group = replica_group(line, replicas)
     for member in group:
@@ -50,7 +50,7 @@ def store_once(
             yield from send(ref, member, piece_bytes=piece_bytes)
         except ClusterError:
             continue
-        return Stored(group, (member,))
+        return StoreResult(group, (member,))
     raise Unreachable("nobody takes it")
 
 
@@ -67,29 +67,29 @@ def read_unchecked(
                 break
             if isinstance(reply, NoBlock):
                 break
-            yield Keep(ref, offset, reply.data)
+            yield StorePiece(ref, offset, reply.data)
         else:
             return
     raise BlockMissingError("nobody has it")
 
 
-class NeverRepairs(BlockKeeper):
+class NeverRepairs(RepairPlanner):
     """Missing copies are never replaced."""
 
-    def step(self) -> BlockProcedure[KeeperReport]:
+    def step(self) -> BlockProcedure[RepairReport]:
         mended, unmended = yield from self._check_blocks()
-        return KeeperReport(None, mended, unmended)
+        return RepairReport(None, mended, unmended)
 
 
-class KeepsStrays(BlockKeeper):
+class KeepsStrays(RepairPlanner):
     """A member keeps blocks that belong to other groups."""
 
-    def _plan_strays(self) -> BlockProcedure[MovePlan]:
+    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         yield from ()
-        return MovePlan()
+        return HandoffPlan()
 
 
-class NeverFetches(BlockKeeper):
+class NeverFetches(RepairPlanner):
     """An owner does not fetch the blocks that it lacks."""
 
     def _plan_arc(
@@ -101,10 +101,10 @@ class NeverFetches(BlockKeeper):
         return plan._replace(fetches=(), sends=sends)
 
 
-class DeletesEarly(BlockKeeper):
+class DeletesEarly(RepairPlanner):
     """A copy counts as surplus as soon as a majority of the group has the block."""
 
-    def _plan_strays(self) -> BlockProcedure[MovePlan]:
+    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         plan = yield from super()._plan_strays()
         few = yield from plan_strays(
             self.me, self._inventory, self.deletions, set(), replicas=majority(self._replicas)
@@ -120,7 +120,7 @@ class DeletesEarly(BlockKeeper):
         return plan._replace(discards=tuple(dict.fromkeys((*plan.discards, *early))))
 
 
-class MarksNothing(BlockKeeper):
+class MarksNothing(RepairPlanner):
     """A member still counts its copy for others while it is about to delete it."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
@@ -130,14 +130,14 @@ class MarksNothing(BlockKeeper):
         return reply
 
 
-class ForgetsDeletions(BlockKeeper):
+class ForgetsDeletions(RepairPlanner):
     """Deletions are not remembered."""
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:
         return True
 
 
-class NeverChecks(BlockKeeper):
+class NeverChecks(RepairPlanner):
     """Blocks on the disk are never checked."""
 
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
@@ -145,7 +145,7 @@ class NeverChecks(BlockKeeper):
         return (), ()
 
 
-class LeavesAtOnce(BlockKeeper):
+class LeavesAtOnce(RepairPlanner):
     """A member that leaves hands over nothing."""
 
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
@@ -153,13 +153,13 @@ class LeavesAtOnce(BlockKeeper):
         return ()
 
 
-class AcceptsAfterHandOver(BlockKeeper):
+class AcceptsAfterHandOver(RepairPlanner):
     """A member that has handed over its blocks accepts more."""
 
     def admit(self, ref: BlockRef) -> No | None:
-        gone, self._gone = self._gone, False
+        gone, self._has_handed_over = self._has_handed_over, False
         refusal = super().admit(ref)
-        self._gone = gone
+        self._has_handed_over = gone
         return refusal
 
 
@@ -168,7 +168,7 @@ class BlockMutant:
     """Replacements for production code. Flags for nodes: ``checks``, whether a store checks
     received blocks; ``keeps_first``, whether it stores them before it confirms them."""
 
-    keeper: type[BlockKeeper] = BlockKeeper
+    planner: type[RepairPlanner] = RepairPlanner
     store: Callable[..., Any] = store
     read: Callable[..., Any] = read
     checks: bool = True

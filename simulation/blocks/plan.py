@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.testing.simulator.plan import Act, ActPlan
-from map_reduce.testing.simulator.world import SECOND_US, Draws
-from simulation.ring.plan import SEED_ADDRESSES, Kind, Settings
+from map_reduce.testing.simulator.plan import EventPlan, PlanEvent
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
+from simulation.ring.plan import SEED_ADDRESSES, RingActKind, RingRunSettings
 
 FAULTS_S = 30
 JOBS = 4
@@ -31,7 +31,7 @@ class BlockKind:
 
 
 @dataclass(frozen=True)
-class BlockPlan(ActPlan):
+class BlockPlan(EventPlan):
     """One run.
 
     Attributes:
@@ -48,113 +48,117 @@ class BlockPlan(ActPlan):
     replicas: int
     persistent: frozenset[int]
     heedless: bool
-    acts: tuple[Act, ...]
+    acts: tuple[PlanEvent, ...]
     quiet_from_us: int
 
-    def settings(self) -> Settings:
+    def settings(self) -> RingRunSettings:
         """The settings of the ring."""
-        return Settings(seed=self.seed, members=self.nodes, successors_max=8, interval_us=SECOND_US)
+        return RingRunSettings(
+            seed=self.seed, members=self.nodes, successors_max=8, interval_us=SECOND_US
+        )
 
 
 MENU: tuple[str, ...] = (
-    *[Kind.CRASH] * 4,
+    *[RingActKind.CRASH] * 4,
     *[BlockKind.LOSE] * 3,
-    *[Kind.LEAVE] * 3,
-    *[Kind.PAUSE] * 3,
-    *[Kind.DEAFEN] * 2,
-    *[Kind.SPLIT] * 2,
+    *[RingActKind.LEAVE] * 3,
+    *[RingActKind.PAUSE] * 3,
+    *[RingActKind.DEAFEN] * 2,
+    *[RingActKind.SPLIT] * 2,
     *[BlockKind.SLOW] * 2,
     *[BlockKind.FULL] * 2,
     *[BlockKind.ROT] * 2,
     BlockKind.TEAR,
-    Kind.STORM,
+    RingActKind.STORM,
 )
 
 
 def draw_plan(seed: int) -> BlockPlan:
     """Draw a run, except what happens to each message."""
-    draws = Draws(seed, "shape")
+    draws = RandomStream(seed, "shape")
     nodes = draws.within(2, 8)
     replicas = draws.one_of((5, 5, 3))
     share = draws.one_of((0.0, 0.5, 1.0))
     persistent = frozenset(node for node in range(nodes) if draws.chance(share))
     heedless = draws.chance(0.2)
     faults = draws.within(2, 14)
-    acts = _draw_joins(Draws(seed, "joins"), nodes)
-    acts += _draw_work(Draws(seed, "workload"), nodes)
-    acts += _draw_faults(Draws(seed, "faults"), nodes, faults)
+    acts = _draw_joins(RandomStream(seed, "joins"), nodes)
+    acts += _draw_work(RandomStream(seed, "workload"), nodes)
+    acts += _draw_faults(RandomStream(seed, "faults"), nodes, faults)
     if len(persistent) == nodes and draws.chance(0.5):
         at_us = draws.within(10 * SECOND_US, FAULTS_S * SECOND_US)
         dark_us = draws.within(SECOND_US // 10, 5 * SECOND_US)
-        acts.append(Act(at_us, BlockKind.BLACKOUT, (draws.below(nodes),), dark_us))
+        acts.append(PlanEvent(at_us, BlockKind.BLACKOUT, (draws.below(nodes),), dark_us))
     acts.sort(key=lambda act: act.at_us)
     quiet_us = max([FAULTS_S * SECOND_US, *(act.at_us + act.duration_us for act in acts)])
     return BlockPlan(seed, nodes, replicas, persistent, heedless, tuple(acts), quiet_us)
 
 
-def _draw_joins(draws: Draws, nodes: int) -> list[Act]:
+def _draw_joins(draws: RandomStream, nodes: int) -> list[PlanEvent]:
     """Node 0 begins; most others join soon, one after the other or all at once, some late."""
-    acts: list[Act] = [Act(0, Kind.CREATE, (0,))]
+    acts: list[PlanEvent] = [PlanEvent(0, RingActKind.CREATE, (0,))]
     rush = draws.chance(0.5)
     at_us = SECOND_US // 10
     for node in range(1, nodes):
         late_us = draws.below(FAULTS_S * SECOND_US) if draws.chance(0.25) else 0
-        acts.append(Act(at_us + late_us, Kind.JOIN, (node, *_seeds(draws, node, 0))))
+        acts.append(PlanEvent(at_us + late_us, RingActKind.JOIN, (node, *_seeds(draws, node, 0))))
         if not rush:
             at_us += draws.within(0, 2 * SECOND_US)
     return acts
 
 
-def _draw_work(draws: Draws, nodes: int) -> list[Act]:
+def _draw_work(draws: RandomStream, nodes: int) -> list[PlanEvent]:
     """Blocks are numbered in the order in which they are drawn, and put only once."""
-    acts: list[Act] = []
+    acts: list[PlanEvent] = []
     blocks = draws.within(4, 24)
     for number in range(blocks):
         at_us = draws.within(SECOND_US, FAULTS_S * SECOND_US * 3 // 4)
         kind = draws.one_of((BlockKind.PUT, BlockKind.PUT, BlockKind.RESULT))
-        acts.append(Act(at_us, kind, (draws.below(nodes), number)))
+        acts.append(PlanEvent(at_us, kind, (draws.below(nodes), number)))
         for _ in range(draws.below(3)):
             reader = draws.one_of((BlockKind.READ, BlockKind.OWN_READ))
             read_us = at_us + draws.below(FAULTS_S * SECOND_US - at_us)
-            acts.append(Act(read_us, reader, (draws.below(nodes), number)))
+            acts.append(PlanEvent(read_us, reader, (draws.below(nodes), number)))
     for _ in range(draws.below(4)):
         at_us = draws.within(5 * SECOND_US, FAULTS_S * SECOND_US)
         nodes_ = (draws.below(nodes), draws.below(JOBS), draws.below(2))
-        acts.append(Act(at_us, BlockKind.END, nodes_))
+        acts.append(PlanEvent(at_us, BlockKind.END, nodes_))
     return acts
 
 
-def _draw_faults(draws: Draws, nodes: int, faults: int) -> list[Act]:
+def _draw_faults(draws: RandomStream, nodes: int, faults: int) -> list[PlanEvent]:
     """Most nodes that end return, as new incarnations."""
-    acts: list[Act] = []
+    acts: list[PlanEvent] = []
     for _ in range(faults):
         at_us = draws.within(3 * SECOND_US, FAULTS_S * SECOND_US)
         kind = draws.one_of(MENU)
         node = draws.below(nodes)
         duration_us = draws.heavy_tailed(SECOND_US // 5, 20 * SECOND_US)
-        if kind in (Kind.CRASH, Kind.LEAVE, BlockKind.LOSE):
-            acts.append(Act(at_us, kind, (node,), 0))
+        if kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE):
+            acts.append(PlanEvent(at_us, kind, (node,), 0))
             if draws.chance(0.7):
                 back_us = at_us + draws.heavy_tailed(SECOND_US // 10, 30 * SECOND_US)
                 seeds = _seeds(draws, nodes, 0, 1)
                 others = tuple(seed for seed in seeds if seed != node)
-                acts.append(Act(back_us, Kind.JOIN, (node, *others)))
-        elif kind == Kind.DEAFEN:
+                acts.append(PlanEvent(back_us, RingActKind.JOIN, (node, *others)))
+        elif kind == RingActKind.DEAFEN:
             acts.append(
-                Act(at_us, kind, (node, (node + 1 + draws.below(nodes - 1)) % nodes), duration_us)
+                PlanEvent(
+                    at_us, kind, (node, (node + 1 + draws.below(nodes - 1)) % nodes), duration_us
+                )
             )
-        elif kind == Kind.SPLIT:
+        elif kind == RingActKind.SPLIT:
             part = tuple(n for n in range(nodes) if draws.chance(0.5))
-            acts.append(Act(at_us, kind, part, duration_us))
-        elif kind == Kind.STORM:
-            acts.append(Act(at_us, kind, (), duration_us))
+            acts.append(PlanEvent(at_us, kind, part, duration_us))
+        elif kind == RingActKind.STORM:
+            acts.append(PlanEvent(at_us, kind, (), duration_us))
         elif kind in (BlockKind.ROT, BlockKind.TEAR):
-            acts.append(Act(at_us, kind, (node, draws.below(1000)), 0))
+            acts.append(PlanEvent(at_us, kind, (node, draws.below(1000)), 0))
         else:
-            acts.append(Act(at_us, kind, (node,), duration_us))
+            acts.append(PlanEvent(at_us, kind, (node,), duration_us))
     return acts
 
 
-def _seeds(draws: Draws, nodes: int, *always: int) -> tuple[int, ...]:
+def _seeds(draws: RandomStream, nodes: int, *always: int) -> tuple[int, ...]:
     drawn = [draws.below(nodes) for _ in range(SEED_ADDRESSES)]
     return tuple(dict.fromkeys([*drawn, *always]))

@@ -8,20 +8,14 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from map_reduce.blocks.effects import UseDisk
-from map_reduce.blocks.repair import Repair, RepairPace
-from map_reduce.blocks.repair_plan import BlockKeeper
+from map_reduce.blocks.repair import BlockRepair, RepairPace
+from map_reduce.blocks.repair_plan import RepairPlanner
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import Refused
-from map_reduce.messages import (
-    BlockRef,
-    Message,
-    PieceStored,
-    PutPiece,
-    names,
-)
+from map_reduce.messages import BlockRef, Message, PieceStored, PutPiece, names
 from map_reduce.messages.identifiers import Member
-from map_reduce.server.handlers import answers_about_blocks
-from map_reduce.testing.simulator.world import SECOND_US, Draws, VirtualProcess
+from map_reduce.server.handlers import block_handlers
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream, VirtualProcess
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk, Store
@@ -56,7 +50,7 @@ class DiskWorld(RingWorld):
     piece_bytes: int
     pace: RepairPace
     disks: list[Disk]
-    disk_draws: Draws
+    disk_draws: RandomStream
     blocks: BlockJudge
 
     @abstractmethod
@@ -73,8 +67,8 @@ class BlockProcess(MemberProcess):
         super().__init__(world, number, incarnation)
         self.disk: Disk = world.disks[number]
         self.store = Store(self.disk, self._discards, checks=world.mutant.checks)
-        self.keeper: BlockKeeper
-        self.repair = Repair(
+        self.planner: RepairPlanner
+        self.repair = BlockRepair(
             peers=_NoThreads(self.ring.me),
             view=lambda: (self.ring.predecessor, self.ring.successors),
             store=cast("BlockStore", self.store),
@@ -84,9 +78,9 @@ class BlockProcess(MemberProcess):
             end_job=self._delete_job,
             ended_jobs=self.disk,
             changed=self.block_changed,
-            keeper=self._make_keeper,
+            planner=self._make_keeper,
         )
-        self._answers = answers_about_blocks(
+        self._answers = block_handlers(
             cast("BlockStore", self.store),
             self.repair,
             lambda steps: translated(steps, self._grant),
@@ -97,12 +91,12 @@ class BlockProcess(MemberProcess):
         self._in_order = False
         world.begin(self, self._run_repair())
 
-    def _make_keeper(self, *arguments: Any, **keywords: Any) -> BlockKeeper:
-        kind = self.world.mutant.keeper
-        self.keeper = kind(
+    def _make_keeper(self, *arguments: Any, **keywords: Any) -> RepairPlanner:
+        kind = self.world.mutant.planner
+        self.planner = kind(
             *arguments, **keywords, round_s=ROUND_S, piece_bytes=self.world.piece_bytes
         )
-        return self.keeper
+        return self.planner
 
     def handle(
         self, message: Message, sender: Member | None
@@ -127,14 +121,14 @@ class BlockProcess(MemberProcess):
         """Called when a block was written or removed."""
 
     def _delete_job(self, job_id: str, blocks: bool) -> None:
-        prefixes = [names.of_job(job_id)] if blocks else names.while_running(job_id)
+        prefixes = [names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id)
         for prefix in prefixes:
             self.store.delete_prefix(prefix)
 
     def knows_end_of(self, name: str) -> bool:
         """Whether the node was told to delete the block."""
         blocks = self.disk.ends.get(names.job_of(name))
-        return blocks is not None and (blocks or names.is_only_for_running(name))
+        return blocks is not None and (blocks or names.is_temporary(name))
 
     def _run_repair(self) -> VirtualProcess[None]:
         """Run step after step of repair; at the end hand over the blocks."""
@@ -144,11 +138,11 @@ class BlockProcess(MemberProcess):
             if not self.leaving:
                 self._stepping_since_us = world.now_us
                 report = yield from translated(self.repair.steps(), self._grant)
-                if report.looked is not None:
-                    world.tell(f"{name} looked: {report.looked}")
+                if report.repair_pass is not None:
+                    world.tell(f"{name} looked: {report.repair_pass}")
         problems = yield from translated(self.repair.leaving_steps(), self._grant)
         world.tell(f"{name} handed over: {problems}")
-        self._in_order = self.keeper.leaving and not problems  # a lone node hands over nothing
+        self._in_order = self.planner.leaving and not problems  # a lone node hands over nothing
         super().leave()
 
     def _grant(self, effect: Ask | UseDisk | Sleep) -> VirtualProcess[Any]:

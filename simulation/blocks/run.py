@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.blocks.effects import BlockProcedure
-from map_reduce.blocks.transfer import Stored, request
+from map_reduce.blocks.transfer import StoreResult, request
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.survey import survey
-from map_reduce.testing.simulator.plan import Act
-from map_reduce.testing.simulator.world import ACTED, SECOND_US, Draws, Host, in_silence
+from map_reduce.testing.simulator.plan import PlanEvent
+from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host, RandomStream, silenced_log
 from map_reduce.transport import Ask, Procedure, translated
 from simulation.blocks.disk import StoredBlock
 from simulation.blocks.mutants import UNMUTATED, BlockMutant
@@ -21,9 +21,9 @@ from simulation.blocks.plan import BLOCK_BYTES_MAX, JOBS, BlockKind, BlockPlan
 from simulation.blocks.process import BlockProcess
 from simulation.blocks.user import BlockUser, read_from_ring, store_on_ring
 from simulation.blocks.world import BlockWorld
-from simulation.ring.plan import Kind
+from simulation.ring.plan import RingActKind
 from simulation.ring.run import perform_act
-from simulation.ring.trace import state_in_words
+from simulation.ring.trace import describe_state
 from simulation.verdict import Verdict, Violation
 
 QUIET_S_MAX = 300
@@ -35,8 +35,8 @@ members continue to look for each other."""
 
 
 RING_KINDS = (
-    *(Kind.CREATE, Kind.SETTLE, Kind.JOIN),
-    *(Kind.PAUSE, Kind.DEAFEN, Kind.SPLIT, Kind.STORM),
+    *(RingActKind.CREATE, RingActKind.SETTLE, RingActKind.JOIN),
+    *(RingActKind.PAUSE, RingActKind.DEAFEN, RingActKind.SPLIT, RingActKind.STORM),
 )
 """Kinds of acts that do not affect disks."""
 
@@ -45,7 +45,7 @@ def run_plan(
     plan: BlockPlan, *, mutant: BlockMutant = UNMUTATED, readable: bool = False
 ) -> Verdict:
     """Run the plan, and return the judge's verdict."""
-    with in_silence():
+    with silenced_log():
         return BlockRun(plan, BlockWorld(plan, mutant, readable=readable)).carry_out()
 
 
@@ -68,7 +68,7 @@ class BlockRun:
         except Violation as violation:
             outcome.violation = str(violation)
         for process in world.nodes():
-            world.trace.seal(state_in_words(process.ring))
+            world.trace.seal(describe_state(process.ring))
         for disk in world.disks:
             world.trace.seal(repr(sorted(disk.files.items())))
         outcome.close(world)
@@ -77,10 +77,10 @@ class BlockRun:
         outcome.work["blocks of ended jobs that came back"] = world.blocks.came_back
         return outcome
 
-    def _perform(self, act: Act) -> None:
+    def _perform(self, act: PlanEvent) -> None:
         world = self.world
         if act.kind in RING_KINDS:
-            if act.kind == Kind.JOIN and world.now_us < world.blackout_until_us:
+            if act.kind == RingActKind.JOIN and world.now_us < world.blackout_until_us:
                 world.at(
                     world.blackout_until_us - world.now_us + 1, None, lambda: self._perform(act)
                 )
@@ -91,11 +91,11 @@ class BlockRun:
         world.tell(f"*** {str(act).split(': ', 1)[1]}")
         node = act.nodes[0]
         match act.kind:
-            case Kind.CRASH:
+            case RingActKind.CRASH:
                 self._crash(node, disk_lost=False)
             case BlockKind.LOSE:
                 self._crash(node, disk_lost=True)
-            case Kind.LEAVE:
+            case RingActKind.LEAVE:
                 process = world.node(node)
                 if process is not None and process.ring.joined:
                     process.leave()
@@ -132,12 +132,12 @@ class BlockRun:
         seeds = tuple(range(self._plan.nodes))
         world.at(duration_us, None, lambda: self._create_ring(first))
         for number in joiners:
-            join = Act(0, Kind.JOIN, (number, *seeds))
+            join = PlanEvent(0, RingActKind.JOIN, (number, *seeds))
             world.at(duration_us + 1, None, lambda join=join: self._perform(join))
 
     def _create_ring(self, first: int) -> None:
         if self.world.node(first) is None:
-            perform_act(self.world, Act(0, Kind.CREATE, (first,)))
+            perform_act(self.world, PlanEvent(0, RingActKind.CREATE, (first,)))
 
     def _impair_disk(self, node: int, kind: str, duration_us: int) -> None:
         disk = self.world.disks[node]
@@ -198,7 +198,7 @@ class BlockRun:
         world.blocks.history(ref, content)
         self._refs[number] = ref
 
-        def stored(answer: Stored | None, error: ClusterError | None) -> None:
+        def stored(answer: StoreResult | None, error: ClusterError | None) -> None:
             self._count("puts refused" if answer is None else "puts acknowledged")
             world.tell(f"put {ref.name}: {error or answer}")
             if answer is not None:
@@ -265,7 +265,7 @@ class BlockRun:
             process.seeds = tuple(self.world.addresses)
         for number in range(self._plan.nodes):
             if number in self.world.persistent and self.world.node(number) is None:
-                self._perform(Act(0, Kind.JOIN, (number, *seeds)))
+                self._perform(PlanEvent(0, RingActKind.JOIN, (number, *seeds)))
 
     def _read_all(self) -> None:
         """Check that every acknowledged block can be read, from any node."""
@@ -282,7 +282,7 @@ class BlockRun:
 
 def draw_block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
     """The block with this number: an input of its job, or a result."""
-    draws = Draws(seed, f"block {number}")
+    draws = RandomStream(seed, f"block {number}")
     content = bytes(draws.below(256) for _ in range(draws.within(0, BLOCK_BYTES_MAX)))
     job_id = f"job{number % JOBS}"
     name = names.input_block(job_id, number)

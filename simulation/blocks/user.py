@@ -7,16 +7,16 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from map_reduce.blocks.effects import (
-    Adopt,
-    Allow,
+    AdoptBlock,
     BlockProcedure,
-    Keep,
-    KeptFirst,
-    Load,
-    TakeOwn,
+    LoadPiece,
+    NotifyFirstCopy,
+    StorePiece,
+    Throttle,
     TransferEffect,
+    UseLocalCopy,
 )
-from map_reduce.blocks.transfer import Stored, read_own
+from map_reduce.blocks.transfer import StoreResult, read_local_copy
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
@@ -49,10 +49,10 @@ class NodeWithStore(Protocol):
 
 def store_on_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
-) -> BlockProcedure[Stored]:
+) -> BlockProcedure[StoreResult]:
     """Store a block on the line of its name. ``me``: the node that stores it."""
     members = yield from line
-    stored: Stored = yield from world.mutant.store(
+    stored: StoreResult = yield from world.mutant.store(
         ref, members, replicas=world.replicas, me=me, piece_bytes=world.piece_bytes
     )
     return stored
@@ -62,7 +62,7 @@ def read_from_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[None]:
     """Read a block; arguments as in :func:`store_on_ring`."""
-    if me is None or not (yield from read_own(ref, me)):
+    if me is None or not (yield from read_local_copy(ref, me)):
         members = yield from line
         yield from world.mutant.read(ref, members, piece_bytes=world.piece_bytes)
 
@@ -94,16 +94,16 @@ class BlockUser:
         match effect:
             case Ask():
                 return (yield from await_reply(effect))
-            case Load(_, offset, length_bytes):
+            case LoadPiece(_, offset, length_bytes):
                 return self.data[offset : offset + length_bytes]
-            case Keep(_, offset, data):
+            case StorePiece(_, offset, data):
                 self.data = self.data[:offset] + data
                 return False
-            case Allow() | KeptFirst():
+            case Throttle() | NotifyFirstCopy():
                 return None
-            case TakeOwn(ref) if self._process is not None:
+            case UseLocalCopy(ref) if self._process is not None:
                 return (yield from self._take_own(ref, self._process))
-            case Adopt(ref) if self._process is not None:
+            case AdoptBlock(ref) if self._process is not None:
                 adopt = partial(self._process.store.adopt, ref, self.data)
                 return (yield from self._process.on_disk(adopt))
         raise AssertionError(f"{effect} is not asked for in storing and reading")

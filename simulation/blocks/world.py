@@ -11,7 +11,7 @@ from map_reduce.blocks.service import STORE_RETRY_S, STORE_S_MAX
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Address, Identifier, Member, digest_of, identifier_of
-from map_reduce.testing.simulator.world import SECOND_US, WRITTEN, Draws, VirtualProcess
+from map_reduce.testing.simulator.world import SECOND_US, WRITTEN, RandomStream, VirtualProcess
 from map_reduce.transport import Procedure, translated
 from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk
@@ -32,7 +32,7 @@ class BlockWorld(DiskWorld):
         self.replicas = plan.replicas
         self.persistent = plan.persistent
         self.blocks = BlockJudge(self)
-        self.disk_draws = Draws(plan.seed, "disks")
+        self.disk_draws = RandomStream(plan.seed, "disks")
         self.disks = [Disk(partial(self._changed, number)) for number in range(plan.nodes)]
         self.blackout_until_us = 0
         self.pace = RepairPace(

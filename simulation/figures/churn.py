@@ -16,11 +16,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
 
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.world import RingWorld
 
 COLUMNS = (
@@ -67,7 +67,7 @@ def churn(setups: Iterable[Setup], seed: int) -> Table:
 def lookups_during(setup: Setup, seed: int) -> Lookups:
     """The lookups of one run, without those of the first fifth, while the churn begins."""
     newcomers = 100 + int(2 * setup.rate * setup.seconds)
-    settings = Settings(
+    settings = RingRunSettings(
         seed,
         members=setup.members,
         successors_max=setup.successors_max,
@@ -77,7 +77,7 @@ def lookups_during(setup: Setup, seed: int) -> Lookups:
     world = RingWorld(settings, [address_of(n) for n in range(setup.members + newcomers)])
     world.settle(setup.members)
     lookups = Lookups()
-    traffic = Traffic(world, Draws(seed, "churn"), lookups)
+    traffic = Traffic(world, RandomStream(seed, "churn"), lookups)
     end_us = setup.seconds * SECOND_US
     keys = count()
     traffic.at_rate(setup.rate, traffic.join, end_us)

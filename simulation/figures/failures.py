@@ -12,11 +12,11 @@ from math import sqrt
 
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.placement import replica_group
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import StaticRing, address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.settled import Circle
 from simulation.ring.world import RingWorld
 
@@ -44,7 +44,7 @@ def lookups_after(
     """
     table = Table(("members", "list", "died", "lookups", "hops", "timeouts", "p99", "failed"))
     for share in shares:
-        draws = Draws(seed, f"failures {share}")
+        draws = RandomStream(seed, f"failures {share}")
         answers, failed = 0, 0
         timeouts = []
         for number in range(rings):
@@ -75,7 +75,7 @@ def lost_keys(
     table = Table(("members", "replicas", "died", "lost", "expected", "low", "high"))
     for number in replicas:
         for share in shares:
-            draws = Draws(seed, f"lost {share}")
+            draws = RandomStream(seed, f"lost {share}")
             ring = StaticRing(members, max(16, number))
             before = ring.circle
             dead = ring.kill(share, draws)
@@ -132,7 +132,7 @@ def healing(
         )
     )
     for share in shares:
-        settings = Settings(
+        settings = RingRunSettings(
             seed,
             members=members,
             successors_max=successors_max,
@@ -141,7 +141,7 @@ def healing(
         world = RingWorld(settings, [address_of(number) for number in range(members)])
         world.settle(members)
         world.run_until(3 * SECOND_US)
-        draws = Draws(seed, f"healing {share}")
+        draws = RandomStream(seed, f"healing {share}")
         for process in list(world.processes()):
             process.up = not draws.chance(share)
         seconds = 0

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.ring.placement import Placement
+from map_reduce.ring.placement import BlockPlacement
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 
@@ -50,7 +50,7 @@ def by_virtual_nodes(members: int, keys: int, places: int, ring: int = 0) -> lis
 
 def by_choice(members: int, keys: int, names: int, ring: int = 0) -> list[int]:
     """How many keys each node owns if each key takes the best of ``names`` names."""
-    placement = Placement(Member(address_of(node, ring), 1) for node in range(members))
+    placement = BlockPlacement(Member(address_of(node, ring), 1) for node in range(members))
     for key in range(keys):
         placement.choose([f"key {key}~{choice}" for choice in range(names)], 1)
     return [int(load) for load in placement.loads.values()]

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import log2
 
-from map_reduce.testing.simulator.world import Draws
+from map_reduce.testing.simulator.world import RandomStream
 from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
@@ -54,7 +54,7 @@ def path_lengths(
     members: int, successors_max: int, lookups: int, seed: int
 ) -> tuple[Counter[int], int]:
     """The number of lookups by path length, and how many found a wrong owner."""
-    draws = Draws(seed, f"paths {members}")
+    draws = RandomStream(seed, f"paths {members}")
     lengths: Counter[int] = Counter()
     wrong = 0
     rings = max(1, RINGS_OF_MEMBERS // members)

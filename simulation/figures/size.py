@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.world import RingWorld
 
 RSS_UNIT = 1 if sys.platform == "darwin" else 1024
@@ -25,7 +25,7 @@ def size(
     so the sizes must be in rising order."""
     table = Table(("members", "view", "seconds", "events", "events each s", "GB", "KB each"))
     for members in sizes:
-        settings = Settings(
+        settings = RingRunSettings(
             seed,
             members=members,
             successors_max=successors_max,

@@ -10,7 +10,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.world import Draws
+from map_reduce.testing.simulator.world import RandomStream
 from map_reduce.transport.peers import perform
 from simulation.figures.counting import Cost, count_cost
 from simulation.ring.settled import Circle, direct_transport, settle
@@ -50,7 +50,7 @@ class StaticRing:
         self.circle = settle(rings, successors_max)
         self.rings = {ring.me.address: ring for ring in rings}
 
-    def kill(self, share: float, draws: Draws) -> set[Member]:
+    def kill(self, share: float, draws: RandomStream) -> set[Member]:
         """Kill each member with probability ``share``, but not all; return the dead."""
         dead = {member for member in self.circle.members if draws.chance(share)}
         if len(dead) == len(self.circle.members):

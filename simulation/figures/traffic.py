@@ -8,7 +8,7 @@ from math import log
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.counting import Cost, count_cost
 from simulation.ring.process import MemberProcess
 from simulation.ring.world import RingWorld
@@ -38,7 +38,7 @@ class Lookups:
 class Traffic:
     """Events at random times, all drawn from one stream."""
 
-    def __init__(self, world: RingWorld, draws: Draws, lookups: Lookups) -> None:
+    def __init__(self, world: RingWorld, draws: RandomStream, lookups: Lookups) -> None:
         self._world = world
         self._draws = draws
         self._lookups = lookups

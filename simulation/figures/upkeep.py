@@ -15,11 +15,11 @@ import msgspec
 
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Member
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.world import RingWorld
 
 CLUSTER_ID = "0" * 32
@@ -91,7 +91,7 @@ def _row(
     end_us = (WARM_UP_S + seconds) * SECOND_US
     newcomers = 100 + int(2 * rate * (WARM_UP_S + seconds))
     world = RingWorld(
-        Settings(
+        RingRunSettings(
             seed,
             members=members,
             successors_max=successors_max,
@@ -101,7 +101,7 @@ def _row(
         first_incarnation=FIRST_INCARNATION,
     )
     world.settle(members)
-    traffic = Traffic(world, Draws(seed, "upkeep"), Lookups())
+    traffic = Traffic(world, RandomStream(seed, "upkeep"), Lookups())
     traffic.at_rate(rate, traffic.join, end_us)
     traffic.at_rate(rate, traffic.crash, end_us)
     world.run_until(WARM_UP_S * SECOND_US)

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.world import Draws
+from map_reduce.testing.simulator.world import RandomStream
 from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
@@ -26,7 +26,7 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
     table = Table(("members", "view", "lookups", "path", "at once", "wrong", "KB", "fingers"))
     for members in sizes:
         ring = StaticRing(members, 16, view_max=view_max)
-        draws = Draws(seed, f"views {members}")
+        draws = RandomStream(seed, f"views {members}")
         path, at_once, wrong = 0, 0, 0
         for key in range(lookups):
             cost, right = ring.look_up(draws.one_of(ring.circle.members), key_of(key))

@@ -12,13 +12,13 @@ from itertools import chain, pairwise
 from operator import add
 from typing import Any
 
-from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.jobs.scheduling.states import JobPhase, TaskState
-from map_reduce.jobs.scheduling.stored import FinalWin, JobEnd, MapWin, Trouble
-from map_reduce.jobs.scheduling.task_queue import Needs
+from map_reduce.jobs.scheduling.stored import FailureHistory, FinalWin, JobEnd, MapWin
+from map_reduce.jobs.scheduling.task_queue import NodeConstraints
 from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
@@ -171,7 +171,7 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
     for node in scheduler.nodes.awake():
         if node.queued < 0:
             for task in queue:
-                needs = Needs.of(task)
+                needs = NodeConstraints.of(task)
                 assert not needs.met_by(node, scheduler.nodes), (
                     f"{node.member} has a free slot and {task.phase} task {task.index} waits"
                 )
@@ -184,7 +184,7 @@ class WrittenLedger:
         self.numbers: set[int] = set()
         self.maps: dict[tuple[int, int], MapWin] = {}  # by split and first record
         self.finals: dict[int, FinalWin] = {}
-        self.troubles: dict[str, tuple[Trouble, ...]] = {}  # by shard
+        self.troubles: dict[str, tuple[FailureHistory, ...]] = {}  # by shard
         self.cuts: tuple[int, ...] | None = None
         self.ending: JobEnd | None = None
 
@@ -226,7 +226,7 @@ class SchedulerCheck:
     def written(self, batch: Commit) -> None:
         self.ledger.write(batch)
 
-    def step(self, effects: tuple[Effect, ...], now_s: float) -> None:
+    def step(self, effects: tuple[SchedulerEffect, ...], now_s: float) -> None:
         for effect in effects:
             match effect:
                 case Start():
@@ -340,7 +340,7 @@ class CheckedScheduler(JobScheduler):
         self._check: SchedulerCheck | None = None
         self._batch: Commit | None = None
 
-    def handle(self, event: Event, now_s: float) -> tuple[Effect, ...]:
+    def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
         if self._check is None:
             self._check = SchedulerCheck(self, _initial_ledger(event))
         try:

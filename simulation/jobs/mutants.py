@@ -84,7 +84,7 @@ def _first_only(original: Callable[..., Any]) -> Callable[..., Any]:
 
 MUTANTS: dict[str, JobMutant] = {
     "reduce-before-the-ledger": JobMutant(
-        commits.Commits, "maps_written", property(lambda self: True)
+        commits.CommitBatcher, "maps_written", property(lambda self: True)
     ),
     "tell-the-end-at-once": JobMutant(
         scheduler.JobScheduler, "_end", _finishing_before_commit(scheduler.JobScheduler._end)
@@ -98,7 +98,7 @@ MUTANTS: dict[str, JobMutant] = {
     ),
     "nothing-is-adopted": JobMutant(scheduler, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
-        state.Services, "reported", _ignoring_epoch(state.Services.reported)
+        state.ExecutorState, "reported", _ignoring_epoch(state.ExecutorState.reported)
     ),
     "the-ledger-is-not-read": JobMutant(
         journal.Journal, "read_ledger", _without_wins(journal.Journal.read_ledger)

@@ -35,11 +35,11 @@ from map_reduce.messages import (
 from map_reduce.records.record import Birth
 from map_reduce.testing.simulator import run
 from map_reduce.testing.simulator.plan import JobPlan
-from map_reduce.testing.simulator.work import spec_of
+from map_reduce.testing.simulator.work import make_job_spec
 from simulation.jobs.checks import CheckedCluster
 
 RECORDS = 10
-"""Records in a split of :class:`MadeUpWork`."""
+"""Records in a split of :class:`SyntheticWork`."""
 
 
 def partition_sizes(split: int, partitions: int, records: range) -> tuple[int, ...]:
@@ -57,7 +57,7 @@ def _split_of(name: str) -> int:
     return int(name.rpartition("/")[2].partition(".")[0])
 
 
-class MadeUpWork:
+class SyntheticWork:
     """Produces the outcomes of attempts without running functions, and checks the result."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class MadeUpWork:
         self._mixed = plan.mixed
         items = tuple(InlineItems(b"", RECORDS, index, False) for index in range(plan.splits))
         texts = tuple(_text(index) for index in range(plan.splits))
-        spec = spec_of(birth, plan, texts if plan.heavy and plan.seed % 2 else items)
+        spec = make_job_spec(birth, plan, texts if plan.heavy and plan.seed % 2 else items)
         self._splits, self._partitions = plan.splits, spec.partitions
         return spec
 
@@ -125,4 +125,4 @@ class MadeUpWork:
 
 def carry_out(plan: JobPlan, *, readable: bool = False) -> run.JobVerdict:
     """Run a plan with such work."""
-    return run.carry_out(plan, MadeUpWork(), readable=readable, cluster=CheckedCluster)
+    return run.run_job_plan(plan, SyntheticWork(), readable=readable, cluster=CheckedCluster)

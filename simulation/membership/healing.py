@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
 
-from map_reduce.testing.simulator.plan import Act
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import PlanEvent
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
-from simulation.ring.plan import Kind, Settings
+from simulation.ring.plan import RingActKind, RingRunSettings
 from simulation.ring.run import perform_act
 from simulation.ring.world import RingWorld
 from simulation.verdict import Violation
@@ -41,7 +41,9 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
         stopped = _some(members, share, run)
         world.run_until(WARM_UP_S * SECOND_US)
         for number in stopped:
-            perform_act(world, Act(world.now_us, Kind.PAUSE, (number,), stopped_s * SECOND_US))
+            perform_act(
+                world, PlanEvent(world.now_us, RingActKind.PAUSE, (number,), stopped_s * SECOND_US)
+            )
         world.run_until((WARM_UP_S + stopped_s) * SECOND_US)
         before = {process.ring.me: process.rounds for process in world.processes()}
         called = len({verdict.member for verdict in world.judge.false_deaths})
@@ -59,14 +61,14 @@ def closing(members: Sequence[int], runs: int, seed: int) -> Table:
     table = Table(("members", "killed: closed after s", "at most", "vanished: after s", "at most"))
     for size in members:
         row: list[float] = []
-        for kind in (Kind.CRASH, Kind.PAUSE):
+        for kind in (RingActKind.CRASH, RingActKind.PAUSE):
             took_s = []
             for run in range(seed, seed + runs):
                 world = _settled(size, run)
                 world.run_until(WARM_UP_S * SECOND_US + run * STEP_US)
                 gone = world.process(_some(size, 1.0, run)[0])
                 assert gone is not None
-                perform_act(world, Act(world.now_us, kind, (gone.number,), 3600 * SECOND_US))
+                perform_act(world, PlanEvent(world.now_us, kind, (gone.number,), 3600 * SECOND_US))
                 took_s.append(_until(world, partial(world.judge.has_closed_over, gone.ring.me)))
             row += [median(took_s), max(took_s)]
         table.add(size, *row)
@@ -81,7 +83,7 @@ def partition(members: int, minutes: float, runs: int, seed: int) -> Table:
         lasting_us = int(minutes * 60 * SECOND_US)
         half = tuple(sorted(_some(members, 0.5, run)))
         world.run_until(WARM_UP_S * SECOND_US)
-        perform_act(world, Act(world.now_us, Kind.SPLIT, half, lasting_us))
+        perform_act(world, PlanEvent(world.now_us, RingActKind.SPLIT, half, lasting_us))
         world.run_until(WARM_UP_S * SECOND_US + lasting_us - 1)
         rings = world.judge.number_of_rings()
         world.run_until(WARM_UP_S * SECOND_US + lasting_us)
@@ -103,7 +105,7 @@ def bootstrap(members: int, killed_at_ms: Sequence[int], seed: int) -> Table:
     )
     for killed_ms in killed_at_ms:
         world = RingWorld(
-            Settings(seed, members=members, successors_max=16),
+            RingRunSettings(seed, members=members, successors_max=16),
             [address_of(number) for number in range(members)],
         )
         world.start(0).create()
@@ -111,7 +113,7 @@ def bootstrap(members: int, killed_at_ms: Sequence[int], seed: int) -> Table:
             world.start(number).join([world.addresses[0]])
         world.run_until(killed_ms * 1000)
         joined = sum(process.ring.joined for process in world.processes()) - 1
-        perform_act(world, Act(world.now_us, Kind.CRASH, (0,)))
+        perform_act(world, PlanEvent(world.now_us, RingActKind.CRASH, (0,)))
         world.run_until(world.now_us + 120 * SECOND_US)
         inside = [process for process in world.processes() if process.ring.joined]
         serving = [process for process in inside if process.ring.serves]
@@ -127,7 +129,7 @@ def bootstrap(members: int, killed_at_ms: Sequence[int], seed: int) -> Table:
 
 def _settled(members: int, seed: int) -> RingWorld:
     world = RingWorld(
-        Settings(seed, members=members, successors_max=16),
+        RingRunSettings(seed, members=members, successors_max=16),
         [address_of(number) for number in range(members)],
     )
     world.settle(members)
@@ -135,7 +137,7 @@ def _settled(members: int, seed: int) -> RingWorld:
 
 
 def _some(members: int, share: float, seed: int) -> list[int]:
-    draws = Draws(seed, "some")
+    draws = RandomStream(seed, "some")
     left = list(range(members))
     return [left.pop(draws.below(len(left))) for _ in range(int(members * share))]
 

@@ -14,14 +14,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.detector import Detector
+from map_reduce.ring.detector import FailureDetector
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import Act
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import PlanEvent
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of
 from simulation.figures.table import Table
 from simulation.ring.judge import FalseDeath
-from simulation.ring.plan import Kind, Settings
+from simulation.ring.plan import RingActKind, RingRunSettings
 from simulation.ring.run import perform_act
 from simulation.ring.world import RingWorld
 
@@ -30,7 +30,7 @@ EPISODE_US = 30 * SECOND_US
 """Verdicts about one member within this time of each other are one false death."""
 
 
-class PlainSwim(Detector):
+class PlainSwim(FailureDetector):
     """SWIM's rule, without Lifeguard's corrections and without ours."""
 
     def patience_s(self, suspect: Member) -> float:
@@ -60,8 +60,8 @@ def suspicion(
     """False deaths of both detectors, under the same faults."""
     table = Table(("detector", "verdicts", "false deaths", "of running members", "pauses", "links"))
     acts = draw_faults(members, seconds, seed, pause_s)
-    pauses = sum(act.kind == Kind.PAUSE for act in acts)
-    links = sum(act.kind == Kind.DEAFEN for act in acts)
+    pauses = sum(act.kind == RingActKind.PAUSE for act in acts)
+    links = sum(act.kind == RingActKind.DEAFEN for act in acts)
     for name, kind in (("plain SWIM", PlainMember), ("ours", RingMember)):
         verdicts = false_deaths(members, seconds, seed, acts, kind)
         running = [verdict for verdict in verdicts if not verdict.stopped]
@@ -71,30 +71,32 @@ def suspicion(
 
 def draw_faults(
     members: int, seconds: int, seed: int, pause_s: tuple[float, float]
-) -> tuple[Act, ...]:
+) -> tuple[PlanEvent, ...]:
     """A pause and a one-way link for every twenty members each 10 s, and a storm each minute."""
-    draws = Draws(seed, "suspicion")
-    acts: list[Act] = []
+    draws = RandomStream(seed, "suspicion")
+    acts: list[PlanEvent] = []
     low_us, high_us = (int(bound * SECOND_US) for bound in pause_s)
     end_us = seconds * SECOND_US
     for _ in range(members * seconds // 200):
         at_us = draws.within(WARM_UP_S * SECOND_US, end_us)
         lasting_us = draws.heavy_tailed(low_us, high_us)
-        acts.append(Act(at_us, Kind.PAUSE, (draws.below(members),), lasting_us))
+        acts.append(PlanEvent(at_us, RingActKind.PAUSE, (draws.below(members),), lasting_us))
         at_us = draws.within(WARM_UP_S * SECOND_US, end_us)
         ends = (draws.below(members), draws.below(members))
-        acts.append(Act(at_us, Kind.DEAFEN, ends, draws.within(low_us, 2 * high_us)))
+        acts.append(PlanEvent(at_us, RingActKind.DEAFEN, ends, draws.within(low_us, 2 * high_us)))
     for minute in range(seconds // 60):
-        acts.append(Act((minute * 60 + 30) * SECOND_US, Kind.STORM, (), 10 * SECOND_US))
+        acts.append(
+            PlanEvent((minute * 60 + 30) * SECOND_US, RingActKind.STORM, (), 10 * SECOND_US)
+        )
     return tuple(sorted(acts, key=lambda act: act.at_us))
 
 
 def false_deaths(
-    members: int, seconds: int, seed: int, acts: Sequence[Act], kind: type[RingMember]
+    members: int, seconds: int, seed: int, acts: Sequence[PlanEvent], kind: type[RingMember]
 ) -> list[FalseDeath]:
     """Every false verdict of every member. No member dies, so all verdicts are false."""
     world = RingWorld(
-        Settings(seed, members=members, successors_max=16),
+        RingRunSettings(seed, members=members, successors_max=16),
         [address_of(number) for number in range(members)],
         kind=kind,
     )

@@ -11,12 +11,12 @@ from itertools import count
 
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.figures.counting import Cost, count_cost
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 from simulation.figures.traffic import Lookups, Traffic
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.world import RingWorld
 
 WARM_UP_S = 10
@@ -61,11 +61,11 @@ def one_hop(
     for rate in changes_per_s:
         newcomers = 100 + int(2 * rate * (WARM_UP_S + seconds))
         world = RingWorld(
-            Settings(seed, members=members, successors_max=16, view_max=view_max),
+            RingRunSettings(seed, members=members, successors_max=16, view_max=view_max),
             [address_of(number) for number in range(members + newcomers)],
         )
         world.settle(members)
-        traffic = LookupTraffic(world, Draws(seed, "changes"), Lookups())
+        traffic = LookupTraffic(world, RandomStream(seed, "changes"), Lookups())
         end_us = (WARM_UP_S + seconds) * SECOND_US
         traffic.at_rate(rate / 2, traffic.join, end_us)
         traffic.at_rate(rate * crashing, traffic.crash, end_us)

@@ -36,7 +36,7 @@ from map_reduce.messages.records import (
 from map_reduce.records.paxos import (
     Acceptor,
     Held,
-    Known,
+    MembersHint,
     Proposer,
     RecordProcedure,
     Replies,
@@ -62,7 +62,7 @@ def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
     """Call with a hint, right or wrong: an epoch, and the replicas to ask first."""
 
     def asked(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
-        proposer._remember(record, Known(epoch, _replicas(numbers)))
+        proposer._remember(record, MembersHint(epoch, _replicas(numbers)))
         return call(proposer, record)
 
     return asked

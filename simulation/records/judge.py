@@ -33,7 +33,7 @@ from map_reduce.messages.records import (
 )
 from map_reduce.records.lease import Lease
 from map_reduce.records.paxos import Held
-from map_reduce.records.quorums import is_quorum, members_of
+from map_reduce.records.quorums import distinct_members, is_quorum
 from map_reduce.records.record import Record
 from simulation.verdict import Violation
 
@@ -64,7 +64,7 @@ class RecordJudge:
         self._masters: dict[int, Member | None] = {0: None}
         self._promises: dict[Replica, tuple[Ballot, Ballot]] = {}
         self.writers: dict[int, Ballot] = {}  # of each committed version
-        self.latest = (NO_BALLOT, record.at_birth)
+        self.latest = (NO_BALLOT, record.initial_state)
         self.checks = 0
 
     def received(self, replica: Replica, held: Held) -> None:
@@ -101,7 +101,7 @@ class RecordJudge:
     def members(self, copies: Iterable[Held]) -> Config:
         """All replicas that a proposer may have to ask."""
         states = [self.latest[1], *(copy.state for copy in copies if copy.state)]
-        return members_of([config for state in states for config in state.configs])
+        return distinct_members([config for state in states for config in state.configs])
 
     def _note_promise(self, replica: Replica, promised: Ballot, accepted: Ballot) -> None:
         before = self._promises.get(replica, (NO_BALLOT, NO_BALLOT))

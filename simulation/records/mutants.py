@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from map_reduce.errors import Unreachable
 from map_reduce.messages.records import Ballot, Config, RecordState, Replica
 from map_reduce.records.paxos import HeldAnswers, Proposer, RecordProcedure
-from map_reduce.records.quorums import is_quorum, members_of
+from map_reduce.records.quorums import distinct_members, is_quorum
 from map_reduce.records.record import Record
 
 
-class MerelySeen(Proposer):
+class SkipsIdentityWrite(Proposer):
     """Members change on top of a state that was only seen, without an identity write."""
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
@@ -36,7 +36,7 @@ class EpochlessBallots(Proposer):
         return False
 
 
-class MerelySeenEpochless(MerelySeen, EpochlessBallots):
+class SkipsIdentityWriteEpochless(SkipsIdentityWrite, EpochlessBallots):
     """Both of these mutants."""
 
 
@@ -51,7 +51,7 @@ class UnitedMajority(Proposer):
     """While members change, a majority of old and new ones together is enough."""
 
     def _is_quorum(self, agreeing: Collection[Replica], configs: tuple[Config, ...]) -> bool:
-        return is_quorum(agreeing, [members_of(configs)])
+        return is_quorum(agreeing, [distinct_members(configs)])
 
 
 class CurrentSuccessors(Proposer):
@@ -122,9 +122,9 @@ class RecordMutant:
 UNMUTATED = RecordMutant()
 
 MUTANTS = {
-    "no-identity-write": RecordMutant(MerelySeen),
+    "no-identity-write": RecordMutant(SkipsIdentityWrite),
     "no-epoch-in-ballots": RecordMutant(EpochlessBallots),
-    "no-identity-write-and-no-epoch": RecordMutant(MerelySeenEpochless),
+    "no-identity-write-and-no-epoch": RecordMutant(SkipsIdentityWriteEpochless),
     "new-majority-only": RecordMutant(NewMajorityOnly),
     "united-majority": RecordMutant(UnitedMajority),
     "current-successors": RecordMutant(CurrentSuccessors, drifts=True),

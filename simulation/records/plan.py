@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.testing.simulator.plan import Act, ActPlan
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import EventPlan, PlanEvent
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 
 SPAN_US = 3 * SECOND_US
 """Everything begins within this virtual time."""
@@ -24,7 +24,7 @@ FAULTS = (
 
 
 @dataclass(frozen=True)
-class RecordAct(Act):
+class RecordAct(PlanEvent):
     """One outside event. ``nodes``: the nodes concerned. For a change of members: the node that
     makes it, then the candidates in order; the first ``number`` become members. ``first``: nodes
     from a lookup on the ring, to be asked first."""
@@ -34,7 +34,7 @@ class RecordAct(Act):
 
 
 @dataclass(frozen=True)
-class RecordPlan(ActPlan):
+class RecordPlan(EventPlan):
     """``members``: number of the first members. ``leases``: the record has masters. ``care``:
     number of members that the nodes maintain; 0: they do nothing. ``crash_chance``: probability
     that a process dies while it sends the requests of a second phase, so that only one is sent."""
@@ -55,25 +55,27 @@ def draw_plan(seed: int) -> RecordPlan:
     seed is in *turmoil*: almost only changes of few members, and few of them finish. In every
     fourth, the nodes maintain the record themselves. In every fourth, it is deleted in the end.
     """
-    draws = Draws(seed, "shape")
+    draws = RandomStream(seed, "shape")
     leases, turmoil = seed % 4 == 3, seed % 4 == 1
     nodes = draws.within(2, 5) if turmoil else draws.within(3, 7)
     sizes = (1, 1, 2) if turmoil else (1, 2, 3, 3, 3, 5)
     crash_chance = draws.one_of((0.1, 0.3) if turmoil else (0.0, 0.0, 0.05, 0.2))
     lookups = 0.6 if turmoil else 0.3
-    acts = _draw_operations(Draws(seed, "workload"), nodes, leases, lookups)
+    acts = _draw_operations(RandomStream(seed, "workload"), nodes, leases, lookups)
     changes = draws.within(15, 30) if turmoil else draws.within(0, draws.one_of((4, 14)))
-    acts += _draw_changes(Draws(seed, "changes"), nodes, changes, sizes, lookups)
-    acts += _draw_faults(Draws(seed, "faults"), nodes)
-    care = Draws(seed, "care").one_of((2, 3, 3, 5)) if seed % 4 == 2 else 0
+    acts += _draw_changes(RandomStream(seed, "changes"), nodes, changes, sizes, lookups)
+    acts += _draw_faults(RandomStream(seed, "faults"), nodes)
+    care = RandomStream(seed, "care").one_of((2, 3, 3, 5)) if seed % 4 == 2 else 0
     if seed % 8 in (4, 6):
-        acts += _draw_end(Draws(seed, "end"), nodes)
+        acts += _draw_end(RandomStream(seed, "end"), nodes)
     acts.sort(key=lambda act: act.at_us)
     members = min(nodes, draws.one_of(sizes))
     return RecordPlan(seed, nodes, members, leases, care, crash_chance, tuple(acts))
 
 
-def _draw_operations(draws: Draws, nodes: int, leases: bool, lookups: float) -> list[RecordAct]:
+def _draw_operations(
+    draws: RandomStream, nodes: int, leases: bool, lookups: float
+) -> list[RecordAct]:
     """In bursts, so that proposers disturb each other."""
     acts: list[RecordAct] = []
     for _ in range(draws.within(4, 9)):
@@ -88,7 +90,7 @@ def _draw_operations(draws: Draws, nodes: int, leases: bool, lookups: float) -> 
     return acts
 
 
-def _draw_lookup(draws: Draws, nodes: int, lookups: float) -> tuple[int, ...]:
+def _draw_lookup(draws: RandomStream, nodes: int, lookups: float) -> tuple[int, ...]:
     """Usually proposers know the members; sometimes they only have a lookup, possibly wrong."""
     if not draws.chance(lookups):
         return ()
@@ -96,7 +98,7 @@ def _draw_lookup(draws: Draws, nodes: int, lookups: float) -> tuple[int, ...]:
 
 
 def _draw_changes(
-    draws: Draws, nodes: int, changes: int, sizes: tuple[int, ...], lookups: float
+    draws: RandomStream, nodes: int, changes: int, sizes: tuple[int, ...], lookups: float
 ) -> list[RecordAct]:
     """Changes of members, some by two nodes at once."""
     acts: list[RecordAct] = []
@@ -114,7 +116,7 @@ def _draw_changes(
     return acts
 
 
-def _draw_end(draws: Draws, nodes: int) -> list[RecordAct]:
+def _draw_end(draws: RandomStream, nodes: int) -> list[RecordAct]:
     """The record is deleted, perhaps by two nodes at once, and then buried by some nodes."""
     at_us = SPAN_US // 2 + draws.below(SPAN_US // 3)
     acts = [RecordAct(at_us, "delete", (draws.below(nodes),))]
@@ -127,7 +129,7 @@ def _draw_end(draws: Draws, nodes: int) -> list[RecordAct]:
     return acts
 
 
-def _draw_faults(draws: Draws, nodes: int) -> list[RecordAct]:
+def _draw_faults(draws: RandomStream, nodes: int) -> list[RecordAct]:
     acts: list[RecordAct] = []
     if draws.chance(0.4):
         acts.append(RecordAct(0, "storm", (), SPAN_US))

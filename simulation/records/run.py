@@ -9,12 +9,12 @@ from typing import Any
 
 from map_reduce.errors import ClusterError, Refused, Undecided
 from map_reduce.messages.records import RecordState
-from map_reduce.records.health import odd
-from map_reduce.records.lease import Lease, fenced, taken_over
-from map_reduce.records.paxos import RecordProcedure, Settled
+from map_reduce.records.health import round_down_to_odd
+from map_reduce.records.lease import Lease, fenced, take_over_lease
+from map_reduce.records.paxos import ChangeOutcome, RecordProcedure
 from map_reduce.records.record import Record
-from map_reduce.testing.linearizability import NEVER, Operation, explain
-from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, in_silence
+from map_reduce.testing.linearizability import NEVER, Operation, find_violation
+from map_reduce.testing.simulator.world import ACTED, SECOND_US, VirtualProcess, silenced_log
 from simulation.network import inject_fault
 from simulation.records.mutants import UNMUTATED, RecordMutant
 from simulation.records.plan import SPAN_US, RecordAct, RecordPlan
@@ -45,7 +45,7 @@ def run_plan(
     Args:
         strict: check all invariants of the protocol; otherwise only what users can see.
     """
-    with in_silence():
+    with silenced_log():
         return RecordRun(plan, mutant, strict, readable).carry_out()
 
 
@@ -76,7 +76,7 @@ class RecordRun:
         try:
             world.run()
             self._after_quiet()
-            problem = explain([*self._history, *self._undecided()])
+            problem = find_violation([*self._history, *self._undecided()])
             if problem:
                 raise Violation(f"Q1: {problem}")
         except Violation as violation:
@@ -222,7 +222,9 @@ class RecordRun:
         process: ReplicaProcess,
         act: RecordAct,
         arguments: tuple[int, ...],
-        procedure: RecordProcedure[RecordState] | RecordProcedure[Settled] | RecordProcedure[None],
+        procedure: RecordProcedure[RecordState]
+        | RecordProcedure[ChangeOutcome]
+        | RecordProcedure[None],
     ) -> None:
         """Run an operation, and note its times and its outcome."""
         called = self._world.trace.events
@@ -230,7 +232,7 @@ class RecordRun:
         self._unfinished[key] = Operation(act.kind, arguments, called)
         self._procedures[key] = procedure
 
-        def ended(answer: RecordState | Settled | None, error: ClusterError | None) -> None:
+        def ended(answer: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
             self._world.tell(f"n{process.number} {act.kind}{arguments}: {answer or error}")
             deleted = isinstance(answer, RecordState) and answer.deleted
@@ -244,9 +246,9 @@ class RecordRun:
                 if not isinstance(error, Undecided):
                     del self._unfinished[key]  # certainly not done
                 return
-            state = answer.state if isinstance(answer, Settled) else answer
+            state = answer.state if isinstance(answer, ChangeOutcome) else answer
             process.seen = _number(state.value)
-            changed = isinstance(answer, Settled) and answer.changed
+            changed = isinstance(answer, ChangeOutcome) and answer.changed
             result: int | bool = process.seen
             if act.kind == "cas":
                 result = changed
@@ -288,12 +290,12 @@ class RecordRun:
         epoch = self._epoch_seen.get(process.number, 0)
         me = proposer.me
 
-        def ended(answer: RecordState | Settled | None, error: ClusterError | None) -> None:
+        def ended(answer: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
             self._world.tell(f"n{process.number} {act.kind}: {answer or error}")
             if answer is not None:
-                state = answer.state if isinstance(answer, Settled) else answer
-                if isinstance(answer, Settled) and answer.changed and act.kind == "commit":
+                state = answer.state if isinstance(answer, ChangeOutcome) else answer
+                if isinstance(answer, ChangeOutcome) and answer.changed and act.kind == "commit":
                     self._check_fencing(epoch, Lease.decode(state.value))
                 self._epoch_seen[process.number] = Lease.decode(state.value).epoch
 
@@ -301,7 +303,7 @@ class RecordRun:
         if act.kind == "read":
             settling = process.driver.settle(proposer.read(record))
         elif act.kind == "take over":
-            change = taken_over(epoch, me, 0.0)
+            change = take_over_lease(epoch, me, 0.0)
             settling = process.driver.settle(proposer.compare_and_set(record, change))
         else:
             payload = _bytes(STEP * act.number)
@@ -356,7 +358,7 @@ class RecordRun:
 
     def _is_repaired(self) -> bool:
         *before, last = self._world.judge.latest[1].configs
-        group_size = odd(min(self._plan.care, self._plan.nodes))
+        group_size = round_down_to_odd(min(self._plan.care, self._plan.nodes))
         return not before and len(last) >= group_size and set(last) <= self._world.replicas()
 
 

@@ -20,14 +20,14 @@ from map_reduce.records.paxos import (
     Reply,
 )
 from map_reduce.records.record import Birth
-from map_reduce.records.repair import RecordCare
-from map_reduce.records.steps import RecordWish
+from map_reduce.records.repair import RecordRepair
+from map_reduce.records.steps import RecordEffect
 from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.world import (
     SECOND_US,
     WRITTEN,
-    Draws,
     Host,
+    RandomStream,
     VirtualProcess,
     World,
 )
@@ -65,7 +65,7 @@ class ReplicaProcess(Host):
         self.slow_until_us = 0
         self.disk_full = False
         self.replica_ended = False  # its disk refused a write
-        self.care: RecordCare | None = None
+        self.care: RecordRepair | None = None
         self.repairing = False
         self.seen = 0  # the last value that its user saw
 
@@ -165,7 +165,7 @@ class RepairedReplica:
     def __init__(self, acceptor: Acceptor) -> None:
         self.me = acceptor.me
         self.leaving = False
-        self.all_held = acceptor.all_held
+        self.all_entries = acceptor.all_entries
 
     def bury(self, name: str, now_s: int) -> None:
         """Do nothing: the plan has acts for this."""
@@ -184,8 +184,8 @@ class _NodeClock(NamedTuple):
         return self.world.now_us * self.rate / SECOND_US
 
 
-def refuse_effect(effect: RecordWish) -> object:
-    """Fail: here the steps of :class:`RecordCare` are a process, which asks others."""
+def refuse_effect(effect: RecordEffect) -> object:
+    """Fail: here the steps of :class:`RecordRepair` are a process, which asks others."""
     raise AssertionError(f"{effect} takes its time")
 
 
@@ -201,12 +201,14 @@ class RecordWorld(World):
         readable: bool = False,
     ) -> None:
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
-        super().__init__(addresses, StormyNetwork(Draws(plan.seed, "network")), readable=readable)
+        super().__init__(
+            addresses, StormyNetwork(RandomStream(plan.seed, "network")), readable=readable
+        )
         self.mutant = mutant
         self.crash_chance = plan.crash_chance
-        self.draws = Draws(plan.seed, "delays")
+        self.draws = RandomStream(plan.seed, "delays")
         self._care = plan.care
-        clocks = Draws(plan.seed, "clocks")
+        clocks = RandomStream(plan.seed, "clocks")
         self._clock_rates = [clocks.one_of((0.5, 0.9, 1.0, 1.1, 2.0)) for _ in range(plan.nodes)]
         self._started = 0
         self.disks: list[dict[str, Held]] = [{} for _ in range(plan.nodes)]
@@ -242,7 +244,7 @@ class RecordWorld(World):
                 _set_view(process.proposer, hint)
 
     def _start_repair(self, process: ReplicaProcess) -> None:
-        process.care = RecordCare(
+        process.care = RecordRepair(
             carry_out=refuse_effect,
             own=RepairedReplica(process.acceptor),
             ring=self.members,
@@ -250,7 +252,7 @@ class RecordWorld(World):
             members_max=self._care,
             gone_after_s=GONE_AFTER_S,
             pause_s_max=PAUSE_S_MAX,
-            dice=random.Random(self.draws.below(1 << 30)),
+            rng=random.Random(self.draws.below(1 << 30)),
         )
 
     def process(self, number: int) -> ReplicaProcess | None:

@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Iterable
 
 from map_reduce.messages import Account
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.detector import Detector
+from map_reduce.ring.detector import FailureDetector
 
 
-class PerfectDetector(Detector):
+class PerfectDetector(FailureDetector):
     """A failure detector that is never wrong, and ignores evidence from others."""
 
     def __init__(self) -> None:
@@ -18,19 +18,19 @@ class PerfectDetector(Detector):
     def tick(self) -> Collection[Member]:
         return ()
 
-    def heard(self, member: Member) -> None: ...
+    def note_alive(self, member: Member) -> None: ...
 
     def failed(self, member: Member, *, refused: bool = False) -> None: ...
 
     def left(self, member: Member) -> None: ...
 
-    def told(self, by: Member, account: Account) -> None: ...
+    def note_account(self, by: Member, account: Account) -> None: ...
 
     def refuted(self, member: Member) -> None: ...
 
-    def abstains(self, by: Member) -> None: ...
+    def note_abstention(self, by: Member) -> None: ...
 
-    def missed(self) -> None: ...
+    def note_own_fault(self) -> None: ...
 
     def account(self, member: Member) -> Account:
         return Account(member, None, failing=False, refused=False, ended=self.ended(member))
@@ -44,7 +44,7 @@ class PerfectDetector(Detector):
     def isolated(self) -> bool:
         return False
 
-    def doubted(self) -> tuple[Member, ...]:
+    def list_suspects(self) -> tuple[Member, ...]:
         return ()
 
     def ended(self, member: Member) -> bool:

@@ -17,18 +17,18 @@ from typing import NamedTuple, Protocol
 
 from map_reduce.messages import Neighbours, Notify
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.fingers import FingerTable
 from map_reduce.ring.invariants import (
     RingStates,
-    broken,
+    compare_with_ideal,
     disordered_lists,
-    flaws,
+    find_cycles,
+    find_violations,
+    index_by_member,
     principals,
-    ring_of,
-    rings,
 )
 from map_reduce.ring.member import RingMember
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.settled import Circle, fill_fingers, has_fingers
 from simulation.verdict import Violation
 
@@ -58,7 +58,7 @@ class JudgedMember(Protocol):
 class JudgedRing(Protocol):
     """The part of a ring's world that the judge sees."""
 
-    settings: Settings
+    settings: RingRunSettings
     now_us: int
 
     @property
@@ -99,7 +99,7 @@ class RingJudge:
     def settled(self, rings: Collection[RingMember]) -> None:
         """These members are in the ring without having joined it."""
         if self._world.settings.accurate:
-            self._states.update((ring.me, state_of(ring)) for ring in rings)
+            self._states.update((ring.me, neighbours_snapshot(ring)) for ring in rings)
             self._raise(self._ring_flaws())
 
     def stepped(self, process: JudgedMember, message: object) -> None:
@@ -116,10 +116,12 @@ class RingJudge:
             before.successors == ring.successors and before.predecessor == ring.predecessor
         ):
             return
-        after = state_of(ring)
+        after = neighbours_snapshot(ring)
         self._states[after.member] = after
         wrong = disordered_lists({after.member: after})
-        wrong += unfounded(before or _newcomer(after.member), after, _sources(message, before))
+        wrong += unverified_pointers(
+            before or _newcomer(after.member), after, _sources(message, before)
+        )
         self._changes += 1
         if self._changes % max(1, len(self._states) // SMALL_MEMBERS) == 0:
             wrong += self._ring_flaws()
@@ -128,7 +130,7 @@ class RingJudge:
     def _ring_flaws(self) -> list[str]:
         self.checks += 1
         now = principals(self._states)
-        wrong = broken(self._states) + lost_principals(self._principals, now, self._states)
+        wrong = find_violations(self._states) + lost_principals(self._principals, now, self._states)
         self._principals = principals(self._states, self._lists_in_flight())
         if not now:
             wrong.append("R5: no principal is left")
@@ -199,7 +201,12 @@ class RingJudge:
         processes = list(self._world.processes())
         circle = self.circle()
         wrong = list(islice(self._false_beliefs(processes, circle), FLAWS_LISTED_MAX))
-        return wrong or flaws(self.ring(), self._world.settings.successors_max)[:FLAWS_LISTED_MAX]
+        return (
+            wrong
+            or compare_with_ideal(self.ring(), self._world.settings.successors_max)[
+                :FLAWS_LISTED_MAX
+            ]
+        )
 
     def _false_beliefs(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
         """The false beliefs of processes."""
@@ -229,8 +236,8 @@ class RingJudge:
 
     def ideal_among_serving(self) -> bool:
         """Whether the members that serve are one ideal ring; others can be up or cut off."""
-        serving = [state_of(p.ring) for p in self._world.processes() if p.ring.serves]
-        return not flaws(ring_of(serving), self._world.settings.successors_max)
+        serving = [neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.serves]
+        return not compare_with_ideal(index_by_member(serving), self._world.settings.successors_max)
 
     def has_right_neighbours(self) -> bool:
         """Whether every member has the right predecessor and first successor."""
@@ -243,11 +250,11 @@ class RingJudge:
             for place in self.ring().values()
             if place.member != member
         ]
-        return not flaws(ring_of(near), 1)
+        return not compare_with_ideal(index_by_member(near), 1)
 
     def number_of_rings(self) -> int:
         """The number of cycles of best successors."""
-        return len(rings(self.ring()))
+        return len(find_cycles(self.ring()))
 
     def circle(self) -> Circle:
         """All processes that are up and joined, in ring order."""
@@ -255,7 +262,9 @@ class RingJudge:
 
     def ring(self) -> RingStates:
         """The places of all processes that are up and joined."""
-        return ring_of([state_of(p.ring) for p in self._world.processes() if p.ring.joined])
+        return index_by_member(
+            [neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.joined]
+        )
 
     def _raise(self, wrong: list[str]) -> None:
         if wrong:
@@ -275,7 +284,7 @@ def _view_flaws(ring: RingMember, circle: Circle) -> list[str]:
 
 
 def _fingers_are_right(ring: RingMember, circle: Circle) -> bool:
-    ideal = Fingers(ring.me)
+    ideal = FingerTable(ring.me)
     fill_fingers(ideal, ring.successors[-1], circle)
     return sorted(ring.fingers.members()) == sorted(ideal.members())
 
@@ -305,7 +314,7 @@ def _sources(message: object, before: Neighbours | None) -> set[Member]:
     return set()
 
 
-def state_of(member: RingMember) -> Neighbours:
+def neighbours_snapshot(member: RingMember) -> Neighbours:
     return Neighbours(member.me, member.predecessor, member.successors)
 
 
@@ -320,7 +329,9 @@ def lost_principals(
     ]
 
 
-def unfounded(before: Neighbours, after: Neighbours, answered: Collection[Member]) -> list[str]:
+def unverified_pointers(
+    before: Neighbours, after: Neighbours, answered: Collection[Member]
+) -> list[str]:
     """R6, over one step of one member: its first successor and its predecessor are unchanged, were
     next in the list, or just sent it a message."""
     founded = {before.member, *before.successors, *answered}

@@ -12,7 +12,7 @@ from typing import Any
 
 from map_reduce.messages import Done, Message, Sighting
 from map_reduce.messages.identifiers import Member, between
-from map_reduce.ring.detector import Detector
+from map_reduce.ring.detector import FailureDetector
 from map_reduce.ring.member import RingMember
 from map_reduce.transport import Procedure
 
@@ -87,9 +87,9 @@ class UnconfirmedDeaths(RingMember):
 
     def __init__(self, me: Member, *, now_s: Callable[[], float], **rest: Any) -> None:
         super().__init__(me, now_s=now_s, **rest)
-        if isinstance(self.detector, Detector):
+        if isinstance(self.detector, FailureDetector):
             others = self.acquaintances.view
-            self.detector = Detector(now_s, dead_after_s=5.0, confirmations=0, others=others)
+            self.detector = FailureDetector(now_s, dead_after_s=5.0, confirmations=0, others=others)
 
 
 class NoGraceAfterPause(RingMember):
@@ -103,7 +103,7 @@ class NeverRefutes(RingMember):
     """Reports of a death are never refuted."""
 
     def heard_from(self, member: Member) -> None:
-        self.detector.heard(member)
+        self.detector.note_alive(member)
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:
         of_others = [

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from map_reduce.ring.view import MEMBERS_MAX
-from map_reduce.testing.simulator.plan import Act, ActPlan
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.plan import EventPlan, PlanEvent
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 
 SEED_ADDRESSES = 3
 """Addresses that a joining node knows."""
 
 
-class Kind:
+class RingActKind:
     """Kinds of acts. Nodes are numbers; the comments say what the ``nodes`` of an act mean."""
 
     CREATE = "create"  # (node,) begins the ring
@@ -29,15 +29,15 @@ class Kind:
 
 
 @dataclass(frozen=True)
-class RingPlan(ActPlan):
+class RingPlan(EventPlan):
     """Acts in the order of time, and the time after which no more outside events happen."""
 
-    acts: tuple[Act, ...]
+    acts: tuple[PlanEvent, ...]
     quiet_from_us: int
 
 
 @dataclass(frozen=True)
-class Settings:
+class RingRunSettings:
     """One simulated ring.
 
     ``accurate``: the failure detectors are oracles, crashes leave what the protocol needs, and the
@@ -65,7 +65,7 @@ class Settings:
     quiet_s_max: int = 600
 
     @classmethod
-    def thousand_members(cls, seed: int) -> Settings:
+    def thousand_members(cls, seed: int) -> RingRunSettings:
         """A large ring, most of which exists when the run begins. Of four seeds, two have views
         that hold the whole ring, and two need fingers; one of each two has exact detectors."""
         return cls(
@@ -91,63 +91,67 @@ class Settings:
 
 
 WEIGHTED_FAULTS = (
-    *[Kind.CRASH] * 4,
-    *[Kind.LEAVE] * 2,
-    *[Kind.PAUSE] * 3,
-    *[Kind.DEAFEN] * 2,
-    *[Kind.SPLIT] * 2,
-    Kind.STORM,
+    *[RingActKind.CRASH] * 4,
+    *[RingActKind.LEAVE] * 2,
+    *[RingActKind.PAUSE] * 3,
+    *[RingActKind.DEAFEN] * 2,
+    *[RingActKind.SPLIT] * 2,
+    RingActKind.STORM,
 )
 
 
-def draw_plan(settings: Settings) -> RingPlan:
+def draw_plan(settings: RingRunSettings) -> RingPlan:
     """The workload and faults of a seed. Half of the nodes that end return, as new incarnations."""
     acts = sorted(_draw_workload(settings) + _draw_faults(settings), key=lambda act: act.at_us)
     ends_us = [act.at_us + act.duration_us for act in acts]
     return RingPlan(tuple(acts), max([settings.seconds * SECOND_US, *ends_us]))
 
 
-def _draw_workload(settings: Settings) -> list[Act]:
+def _draw_workload(settings: RingRunSettings) -> list[PlanEvent]:
     """Node 0 begins, or some nodes exist already. The others join one by one, or all at once."""
-    draws = Draws(settings.seed, "workload")
+    draws = RandomStream(settings.seed, "workload")
     placed = settings.placed
-    acts = [Act(0, Kind.SETTLE, (placed,)) if placed else Act(0, Kind.CREATE, (0,))]
+    acts = [
+        PlanEvent(0, RingActKind.SETTLE, (placed,))
+        if placed
+        else PlanEvent(0, RingActKind.CREATE, (0,))
+    ]
     rush = draws.chance(0.3)  # all at once
     at_us = SECOND_US // 10
     for node in range(placed or 1, settings.members):
         started = [draws.below(node) for _ in range(SEED_ADDRESSES)]
-        acts.append(Act(at_us, Kind.JOIN, (node, *dict.fromkeys([*started, 0]))))
+        acts.append(PlanEvent(at_us, RingActKind.JOIN, (node, *dict.fromkeys([*started, 0]))))
         if not rush:
             at_us += draws.within(0, 2 * SECOND_US)
     for number in range(settings.seconds):
         when_us = draws.below(settings.seconds * SECOND_US)
-        acts.append(Act(when_us, Kind.LOOKUP, (draws.below(settings.members), number)))
+        acts.append(PlanEvent(when_us, RingActKind.LOOKUP, (draws.below(settings.members), number)))
     return acts
 
 
-def _draw_faults(settings: Settings) -> list[Act]:
-    draws = Draws(settings.seed, "faults")
+def _draw_faults(settings: RingRunSettings) -> list[PlanEvent]:
+    draws = RandomStream(settings.seed, "faults")
     nodes = settings.members
-    acts: list[Act] = []
+    acts: list[PlanEvent] = []
     for _ in range(settings.faults):
         at_us = draws.within(SECOND_US, settings.seconds * SECOND_US)
         kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
         duration_us = draws.heavy_tailed(SECOND_US // 5, 30 * SECOND_US)
-        if kind in (Kind.CRASH, Kind.LEAVE):
-            acts.append(Act(at_us, kind, (node,)))
+        if kind in (RingActKind.CRASH, RingActKind.LEAVE):
+            acts.append(PlanEvent(at_us, kind, (node,)))
             if draws.chance(0.5):
                 back_us = at_us + draws.heavy_tailed(SECOND_US // 10, 40 * SECOND_US)
                 seeds = [draws.below(nodes) for _ in range(SEED_ADDRESSES)]
                 others = tuple(seed for seed in dict.fromkeys([*seeds, 0, 1]) if seed != node)
-                acts.append(Act(back_us, Kind.JOIN, (node, *others)))
-        elif kind == Kind.PAUSE:
-            acts.append(Act(at_us, kind, (node,), duration_us))
-        elif kind == Kind.DEAFEN:
-            acts.append(Act(at_us, kind, (node, draws.below(nodes)), duration_us))
-        elif kind == Kind.SPLIT:
+                acts.append(PlanEvent(back_us, RingActKind.JOIN, (node, *others)))
+        elif kind == RingActKind.PAUSE:
+            acts.append(PlanEvent(at_us, kind, (node,), duration_us))
+        elif kind == RingActKind.DEAFEN:
+            acts.append(PlanEvent(at_us, kind, (node, draws.below(nodes)), duration_us))
+        elif kind == RingActKind.SPLIT:
             part = tuple(n for n in range(nodes) if draws.chance(0.5))
-            acts.append(Act(at_us, kind, part, duration_us))
+            acts.append(PlanEvent(at_us, kind, part, duration_us))
         else:
-            acts.append(Act(at_us, kind, (), duration_us))
+            acts.append(PlanEvent(at_us, kind, (), duration_us))
     return acts

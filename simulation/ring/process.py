@@ -11,13 +11,13 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.ring.detector import Detector
+from map_reduce.ring.detector import FailureDetector
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Host, VirtualProcess, World
+from map_reduce.testing.simulator.world import SECOND_US, Host, RandomStream, VirtualProcess, World
 from map_reduce.transport.effects import Sleep
 from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 
 JOIN_RETRY_US = 300_000
 
@@ -28,7 +28,7 @@ class MemberWorld(World, ABC):
     This is not a Protocol, because a :class:`Host` must live in a :class:`World`.
     """
 
-    settings: Settings
+    settings: RingRunSettings
     kind: type[RingMember]
     judge: RingJudge
 
@@ -50,9 +50,11 @@ class MemberProcess(Host):
         settings = world.settings
         me = Member(world.addresses[number], incarnation)
         super().__init__(world, number, me)
-        self._draws = Draws(settings.seed, f"node {number}.{incarnation}")
+        self._draws = RandomStream(settings.seed, f"node {number}.{incarnation}")
         longest_s = pause_s_max(settings.interval_us / SECOND_US, settings.timeout_us / SECOND_US)
-        detector: Detector | None = OracleDetector(world.is_up) if settings.accurate else None
+        detector: FailureDetector | None = (
+            OracleDetector(world.is_up) if settings.accurate else None
+        )
         self.ring = world.kind(
             me,
             now_s=self._clock(number),
@@ -81,7 +83,7 @@ class MemberProcess(Host):
     def _clock(self, number: int) -> Callable[[], float]:
         """Seconds on the node's own clock, which has its own start and rate."""
         settings = self.world.settings
-        draws = Draws(settings.seed, f"clock {number}")
+        draws = RandomStream(settings.seed, f"clock {number}")
         began_us = draws.below(1000 * SECOND_US)
         drift_ppm = draws.within(-settings.drift_ppm_max, settings.drift_ppm_max)
         rate = (1 + drift_ppm / 1_000_000) / SECOND_US

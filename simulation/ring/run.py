@@ -8,11 +8,11 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.plan import PlanEvent
 from map_reduce.testing.simulator.world import ACTED, SECOND_US, Host
 from simulation.network import inject_fault
-from simulation.ring.plan import Kind, RingPlan, Settings
-from simulation.ring.trace import state_in_words
+from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
+from simulation.ring.trace import describe_state
 from simulation.ring.world import RingWorld
 from simulation.verdict import Verdict, Violation
 
@@ -22,7 +22,7 @@ FINAL_LOOKUPS_S_MAX = 60
 
 
 def run_plan(
-    settings: Settings,
+    settings: RingRunSettings,
     plan: RingPlan,
     *,
     readable: bool = False,
@@ -41,45 +41,45 @@ def run_plan(
     except Violation as violation:
         outcome.violation = str(violation)
     for process in world.processes():
-        world.trace.seal(state_in_words(process.ring))
+        world.trace.seal(describe_state(process.ring))
     outcome.close(world)
     outcome.checks = world.judge.checks
     return outcome
 
 
-def perform_act(world: RingWorld, act: Act, lookups: Counter[str] | None = None) -> None:
+def perform_act(world: RingWorld, act: PlanEvent, lookups: Counter[str] | None = None) -> None:
     """Carry out an act if possible. ``lookups`` counts the outcomes of its lookup."""
-    if act.kind != Kind.LOOKUP:
+    if act.kind != RingActKind.LOOKUP:
         world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
-        nodes = act.nodes if act.kind != Kind.SETTLE else ()
+        nodes = act.nodes if act.kind != RingActKind.SETTLE else ()
         names = " ".join(world.addresses[node].host for node in nodes)
         world.tell(f"*** {act.kind} {names}{act.lasting}")
     if inject_fault(world, act):
         return
     match act.kind:
-        case Kind.CREATE:
+        case RingActKind.CREATE:
             world.start(act.nodes[0]).create()
-        case Kind.SETTLE:
+        case RingActKind.SETTLE:
             world.settle(act.nodes[0])
-        case Kind.JOIN:
+        case RingActKind.JOIN:
             if world.process(act.nodes[0]) is None:
                 world.start(act.nodes[0]).join([world.addresses[n] for n in act.nodes[1:]])
-        case Kind.LOOKUP:
+        case RingActKind.LOOKUP:
             _start_lookup(
                 world, act.nodes[0], act.nodes[1], Counter() if lookups is None else lookups
             )
-        case Kind.CRASH | Kind.LEAVE:
+        case RingActKind.CRASH | RingActKind.LEAVE:
             _end_node(world, act)
 
 
-def _end_node(world: RingWorld, act: Act) -> None:
+def _end_node(world: RingWorld, act: PlanEvent) -> None:
     process = world.process(act.nodes[0])
     if process is None:
         return
     if world.settings.accurate and not world.judge.may_lose(process):
         return
     world.judge.lost(process)
-    if act.kind == Kind.LEAVE and process.ring.joined:
+    if act.kind == RingActKind.LEAVE and process.ring.joined:
         process.leave()
     else:
         process.up = False

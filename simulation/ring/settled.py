@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from map_reduce.errors import NotListening
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.ring.fingers import Fingers
-from map_reduce.ring.member import RingMember, Standing
+from map_reduce.ring.fingers import FingerTable
+from map_reduce.ring.member import MemberStatus, RingMember
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 
@@ -62,12 +62,12 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
         behind = circle.from_place((place + 1) % len(rings), min(successors_max, len(rings) - 1))
         ring.predecessor = circle.members[place - 1]
         ring.successors = behind or (ring.me,)
-        ring.standing = Standing.MEMBER
+        ring.standing = MemberStatus.MEMBER
         view = ring.acquaintances.members
         view.learn(
             circle.from_place((place + 1) % len(rings), min(view.members_max, len(rings) - 1))
         )
-        view.tell_nothing()
+        view.clear_news()
         if has_fingers(ring, successors_max):
             fill_fingers(ring.fingers, ring.successors[-1], circle)
     for _ in range(ROUNDS):
@@ -84,7 +84,7 @@ def has_fingers(ring: RingMember, successors_max: int) -> bool:
     return ring.acquaintances.members.is_full
 
 
-def fill_fingers(fingers: Fingers, last_successor: Member, circle: Circle) -> None:
+def fill_fingers(fingers: FingerTable, last_successor: Member, circle: Circle) -> None:
     """Set all fingers to their right values."""
     covered = last_successor.identifier
     while (start := fingers.next_start(covered)) is not None:

@@ -14,10 +14,10 @@ from typing import Any
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message, Neighbours
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.member import RingMember, Standing
+from map_reduce.ring.member import MemberStatus, RingMember
 from map_reduce.transport import Ask
 from simulation.ring.detectors import OracleDetector, PerfectDetector
-from simulation.ring.judge import state_of
+from simulation.ring.judge import neighbours_snapshot
 
 Stabilize = Generator[Ask, Message, None]
 
@@ -122,7 +122,7 @@ class MemberReplayer:
             local.predecessor,
             local.successors,
             local.view,
-            state_of(member),
+            neighbours_snapshot(member),
             (*local.log, event),
             ask or local.ask,
             (member.acquaintances.view(), *_frames(stabilize)),
@@ -134,7 +134,7 @@ class MemberReplayer:
         self, local: MemberValue, dead: frozenset[Member]
     ) -> tuple[RingMember, Stabilize | None]:
         member = self.new(local.now.member, dead, local.knew)
-        member.standing = Standing.MEMBER
+        member.standing = MemberStatus.MEMBER
         member.predecessor = local.predecessor
         member.successors = local.successors
         member.acquaintances.learn(local.view)
@@ -148,7 +148,7 @@ class MemberReplayer:
 
 def at_rest(member: RingMember) -> MemberValue:
     """A joined member without a running stabilize."""
-    now, knows = state_of(member), _known_deaths(member)
+    now, knows = neighbours_snapshot(member), _known_deaths(member)
     assert now.predecessor is not None
     view = member.acquaintances.view()
     return MemberValue(now.predecessor, now.successors, view, now, knew=knows, knows=knows)

@@ -30,7 +30,13 @@ from typing import Generic, TypeVar
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Done, Message, Neighbours, Notify
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.invariants import RingStates, broken, is_ideal, principals, ring_of
+from map_reduce.ring.invariants import (
+    RingStates,
+    find_violations,
+    index_by_member,
+    is_ideal,
+    principals,
+)
 from map_reduce.ring.member import RingMember
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
@@ -170,7 +176,7 @@ class SmallRing:
 
     def ring(self, state: SmallState) -> RingStates:
         """The places of the live members."""
-        return ring_of([self._places.values[p] for p in self._shape(state) if p >= 0])
+        return index_by_member([self._places.values[p] for p in self._shape(state) if p >= 0])
 
     def wrong_in(self, state: SmallState) -> list[str]:
         """The broken invariants. After a wrong drop, only healing is guaranteed."""
@@ -180,7 +186,7 @@ class SmallRing:
         if (known := self._wrong.get(shape)) is None:
             ring = self.ring(state)
             lost = [] if principals(ring) else ["R5: no principal is left"]
-            known = self._wrong[shape] = broken(ring) + lost
+            known = self._wrong[shape] = find_violations(ring) + lost
         return known
 
     def heals(self, state: SmallState, known: set[SmallState]) -> bool:

@@ -23,7 +23,7 @@ def in_words(message: object) -> str:
             return name
 
 
-def state_in_words(state: RingState) -> str:
+def describe_state(state: RingState) -> str:
     """A member's place on one line."""
     if not state.joined:
         return f"{state.me.address.host} is {state.standing.value}"

@@ -8,14 +8,14 @@ from typing import cast
 
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
-from map_reduce.ring.member import RingMember, Standing
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.ring.member import MemberStatus, RingMember
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 from simulation.network import StormyNetwork
 from simulation.ring.judge import RingJudge
-from simulation.ring.plan import Settings
+from simulation.ring.plan import RingRunSettings
 from simulation.ring.process import MemberProcess, MemberWorld
 from simulation.ring.settled import settle
-from simulation.ring.trace import in_words, state_in_words
+from simulation.ring.trace import describe_state, in_words
 
 NAMES = "abcdefghijkl"
 
@@ -35,14 +35,14 @@ class RingWorld(MemberWorld):
 
     def __init__(
         self,
-        settings: Settings,
+        settings: RingRunSettings,
         addresses: list[Address],
         *,
         readable: bool = False,
         kind: type[RingMember] = RingMember,
         first_incarnation: int = 1,
     ) -> None:
-        network = StormyNetwork(Draws(settings.seed, "network"))
+        network = StormyNetwork(RandomStream(settings.seed, "network"))
         timeout_s = settings.timeout_us / SECOND_US
         super().__init__(addresses, network, timeout_s=timeout_s, readable=readable)
         self.settings = settings
@@ -83,7 +83,7 @@ class RingWorld(MemberWorld):
         return (
             process is not None
             and process.ring.me == member
-            and process.ring.standing is not Standing.LEFT
+            and process.ring.standing is not MemberStatus.LEFT
         )
 
     def paused_recently(self, member: Member) -> bool:
@@ -93,7 +93,7 @@ class RingWorld(MemberWorld):
 
     def views_in_flight(self) -> Iterator[tuple[Member, Neighbours]]:
         """Answers to GetNeighbours on their way, with their receivers."""
-        for question, view in self.on_their_way.values():
+        for question, view in self.replies_in_flight.values():
             if question.open and question.host.sender is not None:
                 yield question.host.sender, cast("Neighbours", view)
 
@@ -102,7 +102,7 @@ class RingWorld(MemberWorld):
 
     def trace_state(self, process: MemberProcess) -> None:
         """Add a line to the trace if the member's place has changed."""
-        words = state_in_words(process.ring)
+        words = describe_state(process.ring)
         if words != process.traced_state:
             process.traced_state = words
             self.tell(f"    {words}")

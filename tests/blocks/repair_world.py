@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from map_reduce.blocks.anti_entropy import answer_comparison, plan_arc
-from map_reduce.blocks.deletions import Deletions
-from map_reduce.blocks.handoff import answer_missing, missing_at, plan_leave, plan_strays
+from map_reduce.blocks.deletions import DeletedJobs
+from map_reduce.blocks.handoff import answer_missing, plan_leave, plan_strays, query_missing
 from map_reduce.blocks.health import answer_summaries
 from map_reduce.blocks.inventory import Inventory
 from map_reduce.errors import Unreachable
@@ -54,7 +54,7 @@ class World:
         self.replicas = replicas
         self.ring: list[Member] = sorted(ring, key=lambda member: member.identifier)
         self.held: dict[Member, set[BlockRef]] = {member: set() for member in self.ring}
-        self.deletions = {member: Deletions(lambda: 0.0) for member in self.ring}
+        self.deletions = {member: DeletedJobs(lambda: 0.0) for member in self.ring}
         self.surplus: dict[Member, set[str]] = {member: set() for member in self.ring}
         self.dead: set[Member] = set()
         self.short_lists: dict[Member, int] = {}
@@ -158,7 +158,7 @@ class World:
         return bool(plan.tell or plan.fetches or plan.sends or plan.problems)
 
     def offer(self, ref: BlockRef, member: Member, peer: Member) -> None:
-        missing = self.perform(missing_at(peer, [ref]))
+        missing = self.perform(query_missing(peer, [ref]))
         for ended in missing.ended:
             self.end_job(member, ended)
         if ref in missing.refs and ref in self.held[member]:
@@ -201,7 +201,7 @@ class World:
     def add(self, member: Member) -> None:
         self.ring = sorted([*self.ring, member], key=lambda m: m.identifier)
         self.held[member] = set()
-        self.deletions[member] = Deletions(lambda: 0.0)
+        self.deletions[member] = DeletedJobs(lambda: 0.0)
         self.surplus[member] = set()
 
     def repair(self, order: Iterable[Member] | None = None, rounds_max: int = 6) -> int:

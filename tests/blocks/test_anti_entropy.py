@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks.anti_entropy import LISTED_MAX, answer_comparison, difference
-from map_reduce.blocks.handoff import missing_at
+from map_reduce.blocks.anti_entropy import LISTED_MAX, answer_comparison, compare_arc
+from map_reduce.blocks.handoff import query_missing
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.errors import ProtocolError, Refused
 from map_reduce.messages import ArcBlocks, ArcParts, BlockRef, CompareArc, Done, MissingBlocks
@@ -98,7 +98,7 @@ class Pair:
         return reply
 
     def difference(self, arc):
-        return perform(difference(PEER, arc, self.here), self.ask)
+        return perform(compare_arc(PEER, arc, self.here), self.ask)
 
 
 @given(here=holdings, there=holdings, arc=arcs)
@@ -156,13 +156,13 @@ def test_one_name_with_two_contents_is_not_a_difference():
 )
 def test_answers_that_make_no_sense_are_errors(reply, error):
     with pytest.raises(error):
-        perform(difference(PEER, EVERYTHING, Inventory(MANY[:3])), lambda ask: reply)
+        perform(compare_arc(PEER, EVERYTHING, Inventory(MANY[:3])), lambda ask: reply)
 
 
 def test_a_peer_that_always_differs_is_given_up(monkeypatch):
     monkeypatch.setattr("map_reduce.blocks.anti_entropy.ASKS_MAX", 50)
     with pytest.raises(ProtocolError, match="no end"):
-        perform(difference(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
+        perform(compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
 
 
 def test_blocks_that_do_not_belong_are_not_believed():
@@ -171,7 +171,7 @@ def test_blocks_that_do_not_belong_are_not_believed():
     outside = next(ref for ref in MANY if identifier_of(ref.name) not in arc)
     bad = [outside, BlockRef(inside.name, -1, inside.digest), BlockRef(inside.name, 1, b"")]
     reply = ArcBlocks((*bad, inside))
-    assert perform(difference(PEER, arc, Inventory([])), lambda ask: reply).only_there == (inside,)
+    assert perform(compare_arc(PEER, arc, Inventory([])), lambda ask: reply).only_there == (inside,)
 
 
 def test_an_identifier_of_another_length_is_refused():
@@ -189,7 +189,7 @@ def test_an_identifier_of_another_length_is_refused():
 )
 def test_a_member_cannot_lack_what_it_was_not_asked_for(reply):
     with pytest.raises(ProtocolError):
-        perform(missing_at(PEER, MANY[:3]), lambda ask: reply)
+        perform(query_missing(PEER, MANY[:3]), lambda ask: reply)
 
 
 def test_a_quiet_ring_costs_one_question_for_each_copy_and_few_for_strays():

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from repair_world import World, block, members
 
 from map_reduce.blocks import health as blocks_health
-from map_reduce.blocks.health import answer_summaries, health
+from map_reduce.blocks.health import answer_summaries, count_block_copies
 from map_reduce.blocks.inventory import Inventory
 from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
 from map_reduce.messages.base import ClientRequest
@@ -41,7 +41,7 @@ def short_by_brute_force(world: World) -> int:
 @given(st.integers(1, 9), st.integers(1, 5), st.integers(0, 40), st.randoms(use_true_random=False))
 def test_every_block_that_lacks_a_copy_is_counted(size, replicas, blocks, draw):
     world = world_with(size, replicas, blocks, draw)
-    found = world.perform(health(world.ring, replicas=replicas))
+    found = world.perform(count_block_copies(world.ring, replicas=replicas))
     assert found.short == short_by_brute_force(world)
     assert not found.problems
     assert all(arc.exact for arc in found.arcs)
@@ -60,7 +60,7 @@ def test_a_ring_in_order_costs_one_request_for_each_member():
         ref = block(f"job/input/{number}")
         for member in world.group(ref):
             world.held[member].add(ref)
-    found = world.perform(health(world.ring, replicas=5))
+    found = world.perform(count_block_copies(world.ring, replicas=5))
     assert found.short == 0
     assert world.asked == 8
 
@@ -68,7 +68,7 @@ def test_a_ring_in_order_costs_one_request_for_each_member():
 def test_health_is_estimated_if_there_are_too_many_blocks_to_list(monkeypatch):
     monkeypatch.setattr(blocks_health, "COUNTED_MAX", 10)
     world = world_with(6, 3, 60, random.Random(3))
-    found = world.perform(health(world.ring, replicas=3))
+    found = world.perform(count_block_copies(world.ring, replicas=3))
     assert not all(arc.exact for arc in found.arcs)
     assert 0 < found.short <= short_by_brute_force(world)
 
@@ -79,7 +79,7 @@ def test_a_silent_member_counts_as_holding_no_blocks():
     for member in world.group(ref):
         world.held[member].add(ref)
     world.dead = {next(iter(world.group(ref)))}
-    found = world.perform(health(world.ring, replicas=3))
+    found = world.perform(count_block_copies(world.ring, replicas=3))
     assert found.short == 1
     assert len(found.problems) == 1
 
@@ -99,12 +99,12 @@ def test_a_client_may_send_all_health_requests():
         asked.add(type(ask.message))
         return world.ask(ask)
 
-    assert perform(health(world.ring, replicas=3), ask).short
+    assert perform(count_block_copies(world.ring, replicas=3), ask).short
     assert CompareArc in asked
     assert all(issubclass(kind, ClientRequest) for kind in asked)
 
 
 def test_a_ring_without_members_has_no_arcs():
     world = World(members(1), 3)
-    assert world.perform(health([], replicas=3)).arcs == ()
+    assert world.perform(count_block_copies([], replicas=3)).arcs == ()
     assert identifier_bytes(world.ring[0].identifier) != b""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.effects import Adopt, Allow, Keep, Load, TakeOwn
-from map_reduce.blocks.transfer import NoRoomHere, fetch, read, read_own, store
+from map_reduce.blocks.effects import AdoptBlock, LoadPiece, StorePiece, Throttle, UseLocalCopy
+from map_reduce.blocks.transfer import LocalDiskFull, fetch, read, read_local_copy, store
 from map_reduce.errors import (
     BlockCorruptError,
     BlockMissingError,
@@ -73,13 +73,13 @@ class Ring:
         match effect:
             case Ask(peer, message):
                 return self.answer(peer, message)
-            case Load(_, offset, length_bytes):
+            case LoadPiece(_, offset, length_bytes):
                 return self.content[offset : offset + length_bytes]
-            case Allow(size_bytes):
+            case Throttle(size_bytes):
                 self.allowed += size_bytes
-            case Adopt():
+            case AdoptBlock():
                 self.here = self.content
-            case Keep(ref, offset, data):
+            case StorePiece(ref, offset, data):
                 if not self.room:
                     raise Refused("no room")
                 self.here = self.here[:offset] + data
@@ -140,7 +140,7 @@ def test_a_block_is_acknowledged_if_and_only_if_a_majority_of_its_group_keeps_it
     ring = Ring(natures, content)
     me = None if own is None else MEMBERS[own]
     group = ring.line[:replicas]
-    keepers = {m for m in group if m == me or ring.natures[m] in TAKES}
+    holders = {m for m in group if m == me or ring.natures[m] in TAKES}
     procedure = store(
         block(content),
         ring.line,
@@ -150,16 +150,16 @@ def test_a_block_is_acknowledged_if_and_only_if_a_majority_of_its_group_keeps_it
         piece_bytes=PIECE_BYTES,
     )
     stored = ring.perform(procedure)
-    acknowledged = 2 * len(keepers) > len(group)
+    acknowledged = 2 * len(holders) > len(group)
     if acknowledged:
-        assert (stored.group, set(stored.keepers)) == (group, keepers)
+        assert (stored.group, set(stored.holders)) == (group, holders)
     else:
         assert isinstance(stored, Unreachable)
-        others = keepers - {me}  # I would have kept it last, and only to make a majority
+        others = holders - {me}  # I would have kept it last, and only to make a majority
         assert f"on only {len(others)} of {len(group)} nodes" in str(stored)
-        assert str(stored).count("node:") >= len(group) - len(keepers)
+        assert str(stored).count("node:") >= len(group) - len(holders)
     for member in ring.line:
-        assert ring.got[member] == (content if member in keepers and member != me else b"")
+        assert ring.got[member] == (content if member in holders and member != me else b"")
     assert ring.here == (content if me in group and acknowledged else b"")
 
 
@@ -218,7 +218,7 @@ def test_a_copy_is_fetched_from_the_first_holder(natures, content, silent):
 def test_a_fetch_without_room_asks_only_one_member():
     ring = Ring(["sound"] * 5, b"hello")
     ring.room = False
-    assert isinstance(ring.perform(fetch(block(b"hello"), ring.line, set())), NoRoomHere)
+    assert isinstance(ring.perform(fetch(block(b"hello"), ring.line, set())), LocalDiskFull)
     assert ring.asked == [MEMBERS[0]]
 
 
@@ -226,13 +226,13 @@ def test_a_damaged_own_copy_is_reported_and_not_used():
     ring = Ring(["sound"], b"hello")
 
     def carry_out(effect):
-        if isinstance(effect, TakeOwn):
+        if isinstance(effect, UseLocalCopy):
             raise BlockCorruptError("damaged")
         return ring.carry_out(effect)
 
-    assert perform(read_own(block(b"hello"), MEMBERS[0]), carry_out) is False
+    assert perform(read_local_copy(block(b"hello"), MEMBERS[0]), carry_out) is False
     assert ring.told == [MEMBERS[0]]
-    assert perform(read_own(block(b"hello"), MEMBERS[0]), lambda effect: True) is True
+    assert perform(read_local_copy(block(b"hello"), MEMBERS[0]), lambda effect: True) is True
 
 
 def test_every_error_of_a_procedure_is_one_of_the_cluster():

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from map_reduce.blocks import disk_space, disk_store
-from map_reduce.blocks.disk_space import DiskRoom, DiskSpace
+from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.ended_jobs import DiskEndedJobs
 from map_reduce.errors import ConfigError
 from map_reduce.messages import BlockRef
 from map_reduce.server.stores import open_records
-from map_reduce.util.data_folder import folder_inside, make_private
+from map_reduce.util.data_folder import choose_data_folder, make_private
 
 
 def test_a_folder_that_is_made_is_closed_to_others(tmp_path: Path) -> None:
@@ -42,14 +42,16 @@ def test_on_a_volume_that_is_open_to_everybody_data_is_in_a_closed_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o2777)
-    assert folder_inside(tmp_path) == tmp_path  # no volume: refused, as its mode can be changed
+    assert (
+        choose_data_folder(tmp_path) == tmp_path
+    )  # no volume: refused, as its mode can be changed
     monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path)
-    inner = folder_inside(tmp_path)
+    inner = choose_data_folder(tmp_path)
     assert inner.parent == tmp_path
     make_private(inner)
     assert stat.S_IMODE(inner.stat().st_mode) & 0o777 == 0o700
     tmp_path.chmod(0o770)
-    assert folder_inside(tmp_path) == inner  # it has the data, whatever the mode is now
+    assert choose_data_folder(tmp_path) == inner  # it has the data, whatever the mode is now
 
 
 def test_data_right_in_a_volume_is_not_left_alone(
@@ -57,10 +59,10 @@ def test_data_right_in_a_volume_is_not_left_alone(
 ) -> None:
     monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path)
     tmp_path.chmod(0o2770)
-    assert folder_inside(tmp_path) == tmp_path
+    assert choose_data_folder(tmp_path) == tmp_path
     (tmp_path / "records").mkdir()
     tmp_path.chmod(0o2777)
-    assert folder_inside(tmp_path) == tmp_path
+    assert choose_data_folder(tmp_path) == tmp_path
     with pytest.raises(ConfigError, match="chmod o-w"):
         make_private(tmp_path)
 
@@ -153,7 +155,7 @@ def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
 ) -> None:
     free_bytes = 100
     blocks = DiskBlockStore(tmp_path, temporary=False)
-    blocks._room = DiskRoom([tmp_path], 0, lambda folder: DiskSpace(1000, free_bytes))
+    blocks._room = DiskSpaceMonitor([tmp_path], 0, lambda folder: DiskSpace(1000, free_bytes))
     first, second, third = (BlockRef(name, 60, b"digest") for name in "abc")
     blocks.put_piece(first, 0, bytes(20))
     free_bytes -= 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.deletions import KEPT_S
+from map_reduce.blocks.deletions import DELETION_KEPT_S
 from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.ended_jobs import FILE_NAME, DiskEndedJobs
 from map_reduce.errors import ConfigError
@@ -30,9 +30,9 @@ def test_ended_jobs_are_known_after_a_restart_with_their_age(tmp_path):
 def test_old_ended_jobs_are_forgotten(tmp_path):
     now_s = [0.0]
     DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).add(ONE)
-    now_s[0] = KEPT_S / 2
+    now_s[0] = DELETION_KEPT_S / 2
     DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).add(TWO)
-    now_s[0] = KEPT_S + 1
+    now_s[0] = DELETION_KEPT_S + 1
     assert [job for job, _ in DiskEndedJobs(tmp_path, wall_s=lambda: now_s[0]).known()] == [TWO]
     assert len((tmp_path / FILE_NAME).read_bytes().splitlines()) == 1
 

@@ -7,7 +7,7 @@ import itertools
 import msgspec
 import pytest
 
-from map_reduce.blocks.repair import LATE_INTERVALS, RateLimit, Repair, RepairPace
+from map_reduce.blocks.repair import LATE_INTERVALS, BlockRepair, RateLimit, RepairPace
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.blocks.transfer import fetch
 from map_reduce.errors import BlockMissingError, MapReduceError, Unreachable
@@ -78,7 +78,7 @@ class Node:
         self.store = MemoryBlockStore()
         peers = Peers(net, timeout_s=1, me=me, handler=lambda request: self.answer(request.body))
         self.ended = []
-        self.repair = Repair(
+        self.repair = BlockRepair(
             peers=peers,
             view=lambda: net.views[me],
             store=self.store,
@@ -365,7 +365,7 @@ def test_blocks_held_at_the_start_are_verified():
     old = net[ME]
     again = Node.__new__(Node)
     again.__dict__.update(old.__dict__)
-    again.repair = Repair(
+    again.repair = BlockRepair(
         peers=Peers(net, timeout_s=1, me=ME, handler=lambda request: again.answer(request.body)),
         view=lambda: net.views[ME],
         store=old.store,
@@ -433,7 +433,7 @@ def test_a_node_alone_in_its_ring_leaves_at_once(net):
 def test_nodes_that_all_leave_do_not_wait_for_each_other(net):
     for member in MEMBERS:
         net[member].put("a/input/0")
-        net[member].repair._keeper.leaving = True
+        net[member].repair._planner.leaving = True
     net[ME].repair.hand_over()
     assert net.count(WhichMissing) <= 4
     assert net.count(PutPiece) == 0
@@ -521,7 +521,7 @@ class Remembered:
 
 def test_ended_jobs_are_remembered_and_written_down_once(net, caplog):
     remembered = Remembered()
-    repair = Repair(
+    repair = BlockRepair(
         peers=Peers(net, timeout_s=1, me=ME, handler=lambda request: None),
         view=lambda: net.views[ME],
         store=net[ME].store,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from repair_world import World, block, members
 
 from map_reduce.blocks.anti_entropy import plan_arc
-from map_reduce.blocks.deletions import KEPT_S, Deletions
+from map_reduce.blocks.deletions import DELETION_KEPT_S, DeletedJobs
 from map_reduce.blocks.handoff import answer_missing, plan_leave, plan_strays
 from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
@@ -85,7 +85,7 @@ def test_the_owner_offers_no_blocks_that_a_peer_has_or_that_were_deleted():
     world.held[second].update([mine, theirs])
     world.held[third].add(theirs)
     inventory = Inventory([mine, gone])
-    deletions = Deletions(lambda: 0.0)
+    deletions = DeletedJobs(lambda: 0.0)
     deletions.note(EndedJob("gone", True))
     plan = world.perform(
         plan_arc(
@@ -112,7 +112,7 @@ def test_a_stray_is_offered_to_its_owner_alone():
 
 
 def test_deleted_blocks_do_not_count_as_missing():
-    deletions = Deletions(lambda: 0.0)
+    deletions = DeletedJobs(lambda: 0.0)
     deletions.note(EndedJob("gone", True))
     here, gone, lacking = block("a/spec"), block("gone/spec"), block("b/spec")
     other, marked = block("a/spec", b"another put"), block("a/result/0.0")
@@ -134,7 +134,7 @@ def test_a_copy_with_other_bytes_is_no_copy():
 
 def test_a_deletion_is_remembered_for_a_day():
     now = [0.0]
-    deletions = Deletions(lambda: now[0])
+    deletions = DeletedJobs(lambda: now[0])
     assert deletions.note(EndedJob("a", False))
     assert not deletions.note(EndedJob("a", False))
     assert deletions.of("a/input/3") == EndedJob("a", False)
@@ -143,15 +143,15 @@ def test_a_deletion_is_remembered_for_a_day():
     assert not deletions.note(EndedJob("a", False))
     assert deletions.of("a/spec") == EndedJob("a", True)
     assert deletions.of("ab/spec") is None
-    now[0] = KEPT_S
+    now[0] = DELETION_KEPT_S
     assert deletions.of("a/spec")
-    now[0] = KEPT_S + 1
+    now[0] = DELETION_KEPT_S + 1
     assert deletions.of("a/spec") is None
     assert deletions.among([block("a/spec")]) == ()
 
 
 def test_the_number_of_remembered_deletions_is_bounded():
-    deletions = Deletions(lambda: 0.0, jobs_max=3)
+    deletions = DeletedJobs(lambda: 0.0, jobs_max=3)
     for number in range(5):
         deletions.note(EndedJob(f"j{number}", True))
     remembered = [number for number in range(5) if deletions.of(f"j{number}/spec")]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.repair_schedule import UNSETTLED_MAX, LookTimes
-from map_reduce.blocks.scrubbing import SUSPECTS_MAX, Checks
+from map_reduce.blocks.repair_schedule import UNSETTLED_MAX, RepairSchedule
+from map_reduce.blocks.scrubbing import SUSPECTS_MAX, ScrubQueue
 
 PLACES = [(None, (number,)) for number in range(3)]
 SETTLE_S, INTERVAL_S = 1.0, 30.0
@@ -20,7 +20,7 @@ moments = st.tuples(
 @given(st.lists(moments, max_size=80))
 def test_passes_wait_for_settling_but_not_longer_than_the_interval(story):
     now_s, place, looked_s, restless_s = 0.0, 0, 0.0, 0.0
-    times = LookTimes(SETTLE_S, INTERVAL_S, PLACES[0], now_s)
+    times = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], now_s)
     for after_s, what in story:
         now_s += after_s
         changed = what == "change"
@@ -39,7 +39,7 @@ def test_passes_wait_for_settling_but_not_longer_than_the_interval(story):
 
 
 def test_failed_passes_back_off_until_one_succeeds():
-    times = LookTimes(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
+    times = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
     now_s, gaps = 0.0, []
     for _ in range(7):
         began_s = now_s
@@ -54,7 +54,7 @@ def test_failed_passes_back_off_until_one_succeeds():
 
 
 def test_scrubbing_takes_suspects_then_initial_blocks_then_a_new_round():
-    checks = Checks(["a", "b"], 0.0, round_s=10.0)
+    checks = ScrubQueue(["a", "b"], 0.0, round_s=10.0)
     checks.suspect("s")
     assert [checks.next(lambda: "xy", 0.0) for _ in range(4)] == ["s", "a", "b", None]
     assert checks.next(lambda: "xy", 9.9) is None
@@ -65,7 +65,7 @@ def test_scrubbing_takes_suspects_then_initial_blocks_then_a_new_round():
 
 
 def test_suspects_are_bounded():
-    checks = Checks([], 0.0)
+    checks = ScrubQueue([], 0.0)
     for number in range(SUSPECTS_MAX + 5):
         checks.suspect(str(number))
     found = 0

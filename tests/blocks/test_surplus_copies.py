@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import block, members
 
-from map_reduce.blocks.deletions import Deletions
+from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.handoff import answer_missing, plan_strays
 from map_reduce.blocks.inventory import Inventory
 from map_reduce.messages import FindSuccessor, Route, WhichMissing
@@ -21,7 +21,7 @@ class Stray:
     def __init__(self, world, me, group):
         self.world, self.me, self.group = world, me, group
         self.inventory = Inventory([REF])
-        self.deletions = Deletions(lambda: 0.0)
+        self.deletions = DeletedJobs(lambda: 0.0)
         self.surplus = set()
         self.reply = None
         self.plan = plan_strays(

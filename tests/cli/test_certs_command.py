@@ -15,7 +15,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from map_reduce.cli.entry_point import main
 from map_reduce.errors import ConfigError
 from map_reduce.transport.authority import issue_to
-from map_reduce.transport.certificates import Pair, issue, now
+from map_reduce.transport.certificates import CertificateAndKey, issue, now
 from map_reduce.transport.credentials import Certificates
 from map_reduce.transport.roles import Role
 
@@ -95,7 +95,7 @@ def test_renewing_keeps_role_and_hosts(run: Run, folder: Path) -> None:
 
 def expire(folder: Path) -> None:
     """Let the certificate of this node have ended a day ago."""
-    authority = Pair(
+    authority = CertificateAndKey(
         (folder.parent / "authorities.pem").read_bytes(),
         (folder.parent / "authority-key.pem").read_bytes(),
     )

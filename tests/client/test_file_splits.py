@@ -15,8 +15,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import file_splits, line_boundaries
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
@@ -86,12 +86,12 @@ def test_splits_and_blocks_hold_every_line_once(contents, piece_bytes, read_byte
         paths = [Path(folder, f"{n}{ending}") for n in range(len(contents))]
         for path, content in zip(paths, contents, strict=True):
             path.write_bytes(PACK[ending](content))
-        files = read_input(paths)
+        files = describe_input(paths)
         expected = [line for content in contents for line in numbered_lines(content, 0)]
-        plan = file_plan(files, 2)
+        plan = plan_file_splits(files, 2)
         assert list(lines_of_plan(plan)) == expected
-        assert tuple(map(counted, file_plan(files, 2, numbered=False).splits)) == plan.splits
-        blocks = list(file_blocks(files, 2))
+        assert tuple(map(counted, plan_file_splits(files, 2, numbered=False).splits)) == plan.splits
+        blocks = list(read_file_blocks(files, 2))
         assert [
             ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
         ] == expected
@@ -112,7 +112,7 @@ def test_a_file_is_cut_into_even_parts(lines, pieces):
         shrink(patch, part, 16)
         path = Path(folder, "f")
         path.write_bytes(content)
-        splits = file_plan(read_input(path), 1).splits
+        splits = plan_file_splits(describe_input(path), 1).splits
     assert [split.start for split in splits[1:]] == [split.end for split in splits[:-1]]
     assert splits[0].start == 0
     assert splits[-1].end == len(content)
@@ -128,7 +128,7 @@ def write(folder, name, data):
 
 def test_stamps_and_totals(tmp_path):
     paths = [write(tmp_path, "a", b"one\n"), write(tmp_path, "b", b""), tmp_path / "a"]
-    plan = file_plan(read_input(paths), 2)
+    plan = plan_file_splits(describe_input(paths), 2)
     status = os.stat(paths[0])
     assert [stamp.path for stamp in plan.stamps] == [str(tmp_path / "a"), str(tmp_path / "b")]
     stamp = plan.stamps[0]
@@ -142,10 +142,13 @@ def test_stamps_and_totals(tmp_path):
 
 def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     path = write(tmp_path, "a", b"word\n" * 1_000_000)
-    files = read_input(path)
-    assert len(file_plan(files, 1).splits) == 4
-    assert len(file_plan(files, 64).splits) == 5  # none under 1 MiB
-    assert len(file_plan(read_input(write(tmp_path, "b", b"word\n" * 1000)), 64).splits) == 1
+    files = describe_input(path)
+    assert len(plan_file_splits(files, 1).splits) == 4
+    assert len(plan_file_splits(files, 64).splits) == 5  # none under 1 MiB
+    assert (
+        len(plan_file_splits(describe_input(write(tmp_path, "b", b"word\n" * 1000)), 64).splits)
+        == 1
+    )
 
 
 @pytest.mark.parametrize("numbered", [True, False])
@@ -154,29 +157,29 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
 )
 def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
     monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
-    files = read_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
-    splits = file_plan(files, slots, numbered=numbered).splits
+    files = describe_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
+    splits = plan_file_splits(files, slots, numbered=numbered).splits
     assert [split.end - split.start for split in splits] == [500 * share for share in shares]
 
 
 def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
     monkeypatch.setattr(file_splits, "SPLIT_BYTES_MIN", 10)
-    files = read_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
-    sizes = [split.end - split.start for split in file_plan(files, 2).splits]
+    files = describe_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
+    sizes = [split.end - split.start for split in plan_file_splits(files, 2).splits]
     assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
 def test_a_small_compressed_file_is_one_split(tmp_path, ending):
     path = write(tmp_path, "a" + ending, PACK[ending](b"line\n" * 100))
-    (split,) = file_plan(read_input(path), 2).splits
+    (split,) = plan_file_splits(describe_input(path), 2).splits
     assert (split.start, split.end, split.first_line) == (0, path.stat().st_size, 0)
 
 
 @pytest.mark.parametrize(("ending", "splits"), [(".gz", 2), (".bz2", 1), (".xz", 1)])
 def test_a_large_gzip_file_is_shared_by_the_workers(small, tmp_path, ending, splits):
     path = write(tmp_path, "a" + ending, PACK[ending](b"line\n" * 100))
-    assert len(file_plan(read_input(path), 2).splits) == splits
+    assert len(plan_file_splits(describe_input(path), 2).splits) == splits
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
@@ -186,7 +189,7 @@ def test_a_damaged_archive_is_named(tmp_path, ending, damage):
     data = {"cut": packed[:-100], "noise": packed[:200] + bytes(200) + packed[400:]}
     path = write(tmp_path, "a" + ending, data[damage])
     with pytest.raises(InputUnreadableError, match=rf"a\{ending}' is a damaged \w+ file"):
-        list(file_blocks(read_input(path), 2))
+        list(read_file_blocks(describe_input(path), 2))
 
 
 LETTERS = st.text(alphabet=st.sampled_from("aб\n\r\u0a0a\u0d0aé€"), max_size=60)
@@ -198,9 +201,9 @@ def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         shrink(patch, 5, 3)
         path = write(Path(folder), "a", content.encode("utf-7"))
-        files = read_input(Files(path, encoding="utf-7"))
-        assert len(file_plan(files, 2).splits) == bool(path.stat().st_size)
-        blocks = list(file_blocks(files, 2))
+        files = describe_input(Files(path, encoding="utf-7"))
+        assert len(plan_file_splits(files, 2).splits) == bool(path.stat().st_size)
+        blocks = list(read_file_blocks(files, 2))
         expected = numbered_lines(content.encode(), 0)
         assert [
             ln for block in blocks for ln in numbered_lines(block.data, block.first_line)
@@ -213,16 +216,18 @@ def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
 )
 def test_supersets_of_ascii_are_cut_as_bytes(small, tmp_path, encoding):
     path = write(tmp_path, "a", "some words\n".encode(encoding) * 10)
-    files = read_input(Files(path, encoding=encoding))
-    assert len(file_plan(files, 2).splits) > 5
-    assert {block.format.encoding for block in file_blocks(files, 2)} == {encoding}
+    files = describe_input(Files(path, encoding=encoding))
+    assert len(plan_file_splits(files, 2).splits) > 5
+    assert {block.format.encoding for block in read_file_blocks(files, 2)} == {encoding}
 
 
 @pytest.mark.parametrize("errors", ["replace", "surrogatepass", "ignore"])
 def test_recoding_keeps_what_the_error_handler_makes(tmp_path, errors):
     data = "a\nb".encode("utf-16-le") + b"\x00\xd8" + "\nc".encode("utf-16-le")
     path = write(tmp_path, "a", data)
-    blocks = list(file_blocks(read_input(Files(path, encoding="utf-16-le", errors=errors)), 2))
+    blocks = list(
+        read_file_blocks(describe_input(Files(path, encoding="utf-16-le", errors=errors)), 2)
+    )
     text = "".join(block.data.decode(block.format.encoding, errors) for block in blocks)
     assert text == data.decode("utf-16-le", errors)
 
@@ -231,18 +236,18 @@ def test_recoding_keeps_what_the_error_handler_makes(tmp_path, errors):
 def test_bytes_that_cannot_be_recoded_are_named(small, tmp_path, before):
     path = write(tmp_path, "a", b"a" * before + b"\n\xff\n")
     with pytest.raises(InputEncodingError, match=rf"/a is not utf-7: .* at offset {before + 1}:"):
-        list(file_blocks(read_input(Files(path, encoding="utf-7")), 2))
+        list(read_file_blocks(describe_input(Files(path, encoding="utf-7")), 2))
 
 
 def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x\n")
-    files = read_input(path)
+    files = describe_input(path)
 
     def denied(path, *arguments, **options):
         raise PermissionError(13, "Permission denied", path)
 
     monkeypatch.setattr("map_reduce.readers.storage.local.OpenFile", denied)
-    for read in (lambda: file_plan(files, 2), lambda: list(file_blocks(files, 2))):
+    for read in (lambda: plan_file_splits(files, 2), lambda: list(read_file_blocks(files, 2))):
         with pytest.raises(InputUnreadableError, match=r"cannot read '.*/a': Permission denied"):
             read()
 
@@ -257,7 +262,7 @@ def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
 
     monkeypatch.setattr(file_splits, "line_starts", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
-        file_plan(read_input(path), 2)
+        plan_file_splits(describe_input(path), 2)
 
 
 @pytest.fixture
@@ -278,7 +283,7 @@ def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, 
         return real(*arguments)
 
     monkeypatch.setattr(encoding, "count_line_ends", counted)
-    splits = file_plan(read_input(path), 2).splits
+    splits = plan_file_splits(describe_input(path), 2).splits
     assert len(splits) > 100
     assert all(split.first_line * 5 == split.start for split in splits)
 
@@ -300,20 +305,20 @@ def test_an_error_in_any_counting_thread_is_raised(
 
     monkeypatch.setattr(encoding, "count_line_ends", counted)
     with pytest.raises(InputUnreadableError if error.args else MemoryError):
-        file_plan(read_input(path), 2)
+        plan_file_splits(describe_input(path), 2)
 
 
 def test_lines_are_counted_in_one_thread_if_no_other_can_start(
     small, four_processors, tmp_path, monkeypatch
 ):
     path = write(tmp_path, "a", b"line\n" * 1000)
-    expected = file_plan(read_input(path), 2)
+    expected = plan_file_splits(describe_input(path), 2)
 
     def refuse(thread):
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    assert file_plan(read_input(path), 2) == expected
+    assert plan_file_splits(describe_input(path), 2) == expected
 
 
 def test_a_file_that_shrinks_while_it_is_counted(small, four_processors, tmp_path, monkeypatch):
@@ -326,4 +331,4 @@ def test_a_file_that_shrinks_while_it_is_counted(small, four_processors, tmp_pat
 
     monkeypatch.setattr(encoding, "count_line_ends", counted)
     with pytest.raises(InputChangedError, match="became shorter"):
-        file_plan(read_input(path), 2)
+        plan_file_splits(describe_input(path), 2)

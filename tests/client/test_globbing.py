@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.globbing import matches
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.globbing import expand_pattern
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.files import Files
 
@@ -28,7 +28,7 @@ def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def matching_files(pattern: str) -> list[str]:
-    return [os.path.relpath(path, "logs") for path in matches(pattern)]
+    return [os.path.relpath(path, "logs") for path in expand_pattern(pattern)]
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/**", "**/*.log", "**/logs/**/*.log"])
@@ -55,7 +55,7 @@ def test_a_folder_whose_name_is_a_pattern(logs: Path) -> None:
     for pattern in ("logs/copy [1]/*/*.log", "logs/copy [1]/**/*.log"):
         assert matching_files(pattern) == ["copy [1]/x/e.log"]
     with pytest.raises(InputMissingError, match=r"copy \[1\]/\*.log' matches no file"):
-        matches("logs/copy [1]/*.log")
+        expand_pattern("logs/copy [1]/*.log")
 
 
 def test_links_to_files_elsewhere_are_read(logs: Path) -> None:
@@ -97,29 +97,29 @@ def test_folders_that_cannot_be_looked_into_are_named(
 
 def test_an_address_that_was_a_path() -> None:
     with pytest.raises(InputMissingError, match=r"pass the str 's3://books/a\*.txt', not a Path"):
-        read_input(Path("s3://books/a*.txt"))
+        describe_input(Path("s3://books/a*.txt"))
     with pytest.raises(OutputError, match="pass the str 's3://books/out', not a Path"):
-        place_of(Path("s3://books/out"))
+        open_destination(Path("s3://books/out"))
 
 
 def test_a_tilde_is_expanded(logs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(logs))
     assert matching_files("~/c.log") == matching_files("~/*.log") == ["c.log"]
     Path("~").touch()
-    assert matches("~") == ["~"]
+    assert expand_pattern("~") == ["~"]
     with pytest.raises(InputMissingError, match=f"no file '{logs}/z'"):
-        matches("~/z")
+        expand_pattern("~/z")
 
 
 def test_a_list_of_file_names_causes_a_warning(logs: Path) -> None:
     names = [str(path) for path in logs.glob("*.log")]
     with pytest.warns(UserWarning, match=r"pass Files\(\*names\)") as caught:
-        read_input(names)
+        describe_input(names)
     assert caught[0].filename == __file__
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for items in (["some words", "logs"], [], ["a\0b"], [str(logs)], ["x\n" * 99]):
-            read_input(items)
+            describe_input(items)
 
 
 def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
@@ -128,15 +128,17 @@ def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
     with open(odd, "w"):
         pass
     with pytest.raises(InputMissingError, match="a link to 'nowhere'"):
-        read_input("logs/*.log")
-    source = read_input("logs/*.log", may_leave_out=True)
+        describe_input("logs/*.log")
+    source = describe_input("logs/*.log", skip_unreadable=True)
     assert isinstance(source, FileInput)
     assert source.paths == (str(logs / "c.log"),)
     assert [file.path for file in source.unread] == [f"{logs}/gone.log", f"{logs}/\\xff.log"]
     with pytest.raises(InputUnreadableError, match="not valid UTF-8"):
-        read_input(Files(os.fsdecode(odd)), may_leave_out=True)  # nothing else is there to be read
+        describe_input(
+            Files(os.fsdecode(odd)), skip_unreadable=True
+        )  # nothing else is there to be read
     with pytest.raises(InputMissingError, match="matches no file"):
-        read_input("logs/*.txt", may_leave_out=True)
-    source = read_input(Files("logs/c.log", "logs/none.log"), may_leave_out=True)
+        describe_input("logs/*.txt", skip_unreadable=True)
+    source = describe_input(Files("logs/c.log", "logs/none.log"), skip_unreadable=True)
     assert isinstance(source, FileInput)
     assert [file.path for file in source.unread] == [os.path.abspath("logs/none.log")]

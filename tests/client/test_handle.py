@@ -14,13 +14,13 @@ import pytest
 from map_reduce.client import monitor
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.monitor import MISSING_S_MAX
-from map_reduce.client.submission import Submitted
+from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S
-from map_reduce.session.cluster import Access
-from map_reduce.session.waiter import Hearing
+from map_reduce.session.cluster import Session
+from map_reduce.session.waiter import ChangeWaiter
 
 DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)
 HELD_S = HOLD_S_MAX - 1.0
@@ -49,7 +49,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     """Each reply takes so long, and is a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
-    hearing = Hearing(cast(threading.Event, pauses), is_notified=False)
+    hearing = ChangeWaiter(cast(threading.Event, pauses), is_notified=False)
     access = SimpleNamespace(
         hearing=lambda name: contextlib.nullcontext(hearing),
         is_open=True,
@@ -61,7 +61,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         last_members=(),
         flags="",
     )
-    job = JobHandle(cast(Access, access), Submitted("a job", None), "", show_progress=False)
+    job = JobHandle(cast(Session, access), SubmittedJob("a job", None), "", show_progress=False)
 
     def status(*_: Any, **__: Any) -> JobStatus:
         took_s, reply = next(replies)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.errors import (
     InputEncodingError,
@@ -29,7 +29,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def names(data):
-    source = read_input(data)
+    source = describe_input(data)
     assert isinstance(source, FileInput)
     assert all(os.path.isabs(path) for path in source.paths)
     return [os.path.relpath(path) for path in source.paths]
@@ -66,7 +66,7 @@ def test_a_link_is_read_under_its_own_name(folder):
 
 
 def test_files_carry_encoding_and_errors(folder):
-    source = read_input(Files("a.txt", encoding="latin-1", errors="replace"))
+    source = describe_input(Files("a.txt", encoding="latin-1", errors="replace"))
     assert source.format == TextFormat("latin-1", "replace")
 
 
@@ -110,7 +110,7 @@ def test_files_carry_encoding_and_errors(folder):
 def test_invalid_inputs_are_refused(folder, data, error, text):
     (folder / "broken").symlink_to("nowhere")
     with pytest.raises(error, match=re.escape(text)) as raised:
-        read_input(data)
+        describe_input(data)
     assert type(raised.value) is error
     assert len(str(raised.value)) < 600
 
@@ -118,7 +118,7 @@ def test_invalid_inputs_are_refused(folder, data, error, text):
 def test_only_text_with_spaces_gets_the_hint_to_pass_a_list(folder):
     for data in (Files("missing.txt"), Path("missing.txt")):
         with pytest.raises(InputMissingError, match=r"no file 'missing.txt' in '[^;]*'$"):
-            read_input(data)
+            describe_input(data)
 
 
 def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
@@ -127,12 +127,12 @@ def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
 
     monkeypatch.setattr("map_reduce.client.inputs.file_listing.os.stat", denied)
     with pytest.raises(InputUnreadableError, match=r"cannot read '.*a\.txt': Permission denied"):
-        read_input("a.txt")
+        describe_input("a.txt")
 
 
 def test_a_mapping_gives_its_pairs():
     for mapping in ({"a": 1, "b": 2}, collections.ChainMap({"a": 1, "b": 2})):
-        source = read_input(mapping)
+        source = describe_input(mapping)
         assert isinstance(source, ItemInput)
         assert source.keyed
         assert source.length == 2
@@ -162,7 +162,7 @@ class OldSequence:
     ],
 )
 def test_items(data, length, items):
-    source = read_input(data)
+    source = describe_input(data)
     assert isinstance(source, ItemInput)
     assert not source.keyed
     assert source.length == length
@@ -171,13 +171,13 @@ def test_items(data, length, items):
 
 def test_an_iterator_is_left_untouched():
     iterator = iter([1, 2, 3])
-    read_input(iterator)
+    describe_input(iterator)
     assert next(iterator) == 1
 
 
 def test_an_open_file_gives_its_lines(folder):
     with open("a.txt") as file:
-        assert list(read_input(file).records) == ["a.txt\n"]
+        assert list(describe_input(file).records) == ["a.txt\n"]
 
 
 def test_a_file_whose_name_is_no_text_is_refused_by_name(tmp_path):
@@ -185,4 +185,4 @@ def test_a_file_whose_name_is_no_text_is_refused_by_name(tmp_path):
     with open(path, "w"):
         pass
     with pytest.raises(InputUnreadableError, match=r"bad\\xff\.txt.*UTF-8"):
-        read_input(os.fsdecode(path))
+        describe_input(os.fsdecode(path))

@@ -10,7 +10,7 @@ from map_reduce.job import Job
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Address, Member, digest_of
 from map_reduce.messages.records import Replica
-from map_reduce.ring.placement import Placement
+from map_reduce.ring.placement import BlockPlacement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 
@@ -29,7 +29,7 @@ def owners(loads, count):
     for _ in range(count):
         submission.put_input(b"a" * 100)
     assert len(set(put)) == count
-    return [Placement(MEMBERS).owner(name) for name in put]
+    return [BlockPlacement(MEMBERS).owner(name) for name in put]
 
 
 def test_blocks_are_spread_evenly():
@@ -44,7 +44,7 @@ def test_nodes_that_have_more_get_less():
 
 
 def test_a_block_gets_its_first_possible_name_if_no_node_is_known():
-    placement = Placement(())
+    placement = BlockPlacement(())
     assert placement.choose(["a", "b"], 1) == "a"
 
 

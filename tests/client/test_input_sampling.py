@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import file_splits, sampling
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.inputs.key_sampling import sample_for_sorting
 from map_reduce.client.inputs.kinds import RingInput
-from map_reduce.client.inputs.sampling import sample_of
+from map_reduce.client.inputs.sampling import sample_inputs
 from map_reduce.errors import InputTypeError
 from map_reduce.files import Files
 from map_reduce.messages import InlineItems
@@ -31,7 +31,7 @@ def taken_items(sample):
 @settings(max_examples=30)
 @given(st.integers(0, 5000), st.floats(0.001, 1))
 def test_items(count, share):
-    sample = sample_of(read_inputs(list(range(0, 3 * count, 3))), share, SLOTS, PER_CHUNK)
+    sample = sample_inputs(describe_inputs(list(range(0, 3 * count, 3))), share, SLOTS, PER_CHUNK)
     sampled = taken_items(sample)
     assert all(item == 3 * index for index, item in sampled)
     assert len(set(sampled)) == len(sampled), "none twice"
@@ -44,16 +44,16 @@ def test_items(count, share):
 
 def test_mappings_and_other_containers():
     pairs = {f"k{n}": n for n in range(3000)}
-    assert set(taken_items(sample_of(read_inputs(pairs), 0.01, 1, 10))) < set(pairs.items())
-    whole = sample_of(read_inputs({"a": 1}), 0.01, 1, 10)
+    assert set(taken_items(sample_inputs(describe_inputs(pairs), 0.01, 1, 10))) < set(pairs.items())
+    whole = sample_inputs(describe_inputs({"a": 1}), 0.01, 1, 10)
     assert (taken_items(whole), whole.scale) == ([("a", 1)], 1.0)
-    assert taken_items(sample_of(read_inputs({5, 6}), 1.0, 1, 10)) == [(0, 5), (1, 6)]
+    assert taken_items(sample_inputs(describe_inputs({5, 6}), 1.0, 1, 10)) == [(0, 5), (1, 6)]
 
 
 def test_an_iterator_is_left_alone():
     source = iter(range(10))
     with pytest.raises(InputTypeError, match="iterator"):
-        sample_of(read_inputs(source), 1.0, 1, 10)
+        sample_inputs(describe_inputs(source), 1.0, 1, 10)
     assert next(source) == 0
 
 
@@ -70,7 +70,9 @@ def test_files(lines, ending, encoding, piece_bytes):
         patch.setattr(sampling, "PIECE_BYTES_MIN", piece_bytes)
         path = Path(folder, f"a{ending}")
         path.write_bytes(PACK[ending]("".join(f"{line}\n" for line in lines).encode(encoding)))
-        sample = sample_of(read_inputs(Files(str(path), encoding=encoding)), 0.01, 1, PER_CHUNK)
+        sample = sample_inputs(
+            describe_inputs(Files(str(path), encoding=encoding)), 0.01, 1, PER_CHUNK
+        )
         marks = {"utf-8": 0, "utf-16": 2}[encoding] if ending == ".txt" else 0
         assert 0 <= path.stat().st_size - sum(sample.split_bytes) <= marks
         total = 0
@@ -88,7 +90,7 @@ def test_files(lines, ending, encoding, piece_bytes):
 def test_many_small_files_are_sampled_evenly(tmp_path):
     for number in range(80):
         (tmp_path / f"{number:02}").write_text(f"{number}\n" * 50)
-    sample = sample_of(read_inputs(str(tmp_path / "*")), 0.1, SLOTS, PER_CHUNK)
+    sample = sample_inputs(describe_inputs(str(tmp_path / "*")), 0.1, SLOTS, PER_CHUNK)
     assert [Path(piece.path).name for piece in sample.pieces] == [
         f"{n:02}" for n in range(0, 80, 10)
     ]
@@ -102,7 +104,7 @@ def test_a_share_of_one_samples_the_whole_input():
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "a")
         path.write_text("one\ntwo\nthree")
-        sample = sample_of(read_inputs(path), 1.0, 1, 1)
+        sample = sample_inputs(describe_inputs(path), 1.0, 1, 1)
         assert [piece.data for piece in sample.pieces] == [b"one\ntwo\nthree"]
         assert sample.scale == 1.0
 
@@ -115,7 +117,7 @@ def in_ring(*sizes):
 @given(st.lists(st.integers(1, 50), max_size=40), st.floats(0.001, 1))
 def test_an_input_in_the_ring_is_sampled_by_whole_splits(sizes, share):
     source = in_ring(*sizes)
-    sample = sample_of([source], share, SLOTS, PER_CHUNK)
+    sample = sample_inputs([source], share, SLOTS, PER_CHUNK)
     assert set(sample.pieces) <= set(source.splits)
     assert len(set(sample.pieces)) == len(sample.pieces) <= 8
     assert len(sample.pieces) >= min(1, len(sizes))
@@ -127,9 +129,9 @@ def test_an_input_in_the_ring_is_sampled_by_whole_splits(sizes, share):
 def test_several_inputs_are_one_sample(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("some words\n" * 10)
-    sources = [in_ring(*[100] * 80), *read_inputs(path)]
-    ring, text = (sample_of([source], 0.01, SLOTS, PER_CHUNK) for source in sources)
-    both = sample_of(sources, 0.01, SLOTS, PER_CHUNK)
+    sources = [in_ring(*[100] * 80), *describe_inputs(path)]
+    ring, text = (sample_inputs([source], 0.01, SLOTS, PER_CHUNK) for source in sources)
+    both = sample_inputs(sources, 0.01, SLOTS, PER_CHUNK)
     assert both.pieces == ring.pieces + text.pieces
     assert both.split_bytes == ring.split_bytes + text.split_bytes
     assert both.scale == pytest.approx((8000 + 110) / (100 + 110)), "in bytes, of all of them"
@@ -140,7 +142,7 @@ def test_several_inputs_are_one_sample(tmp_path):
 def test_a_sample_to_be_sorted_gives_records_of_its_own(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("".join(f"line {n}\n" for n in range(10)))
-    sample = sample_of([in_ring(5), *read_inputs(path)], 1.0, SLOTS, PER_CHUNK)
+    sample = sample_inputs([in_ring(5), *describe_inputs(path)], 1.0, SLOTS, PER_CHUNK)
     of_ring, of_text = sample_for_sorting([sample])
     assert of_ring == sample.pieces[0]
     lines = [(n, f"line {n}", str(path), n) for n in range(10)]

@@ -13,10 +13,10 @@ import pytest
 
 from map_reduce.client import bootstrap
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.interrupts import undisturbed
+from map_reduce.client.interrupts import run_uninterrupted
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobCancelledError, JobLostError
-from map_reduce.pickling.process_state import HERE
+from map_reduce.pickling.process_state import PROCESS
 
 WAIT_S = 60.0
 ENDLESS = range(1000)
@@ -140,7 +140,7 @@ def test_a_second_interrupt_ends_only_the_waiting() -> None:
         go_on.wait(WAIT_S)
         done.set()
 
-    interrupt(lambda: undisturbed(action), begun.is_set)
+    interrupt(lambda: run_uninterrupted(action), begun.is_set)
     assert not done.is_set()
     go_on.set()
     assert done.wait(WAIT_S)
@@ -164,6 +164,6 @@ def test_a_task_has_a_node_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for a slot of its cluster, while it has one itself."""
     monkeypatch.setattr(bootstrap, "may_know_a_cluster", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)
-    monkeypatch.setattr(HERE, "is_worker", True)
+    monkeypatch.setattr(PROCESS, "is_worker", True)
     with ServerInterface(slots=1, quiet=True) as server:
         assert server.is_embedded

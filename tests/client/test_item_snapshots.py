@@ -8,11 +8,11 @@ import xml.etree.ElementTree as ElementTree
 import pytest
 
 from map_reduce.client.inputs import snapshots
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.item_splits import item_chunks, lasting
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.item_splits import item_chunks, stable_items
 from map_reduce.client.inputs.key_sampling import sample_for_sorting
 from map_reduce.client.inputs.reservoir import with_reservoir
-from map_reduce.client.inputs.snapshots import WATCHED
+from map_reduce.client.inputs.snapshots import PROBED_ITEMS
 from map_reduce.errors import InputTypeError
 
 COUNT = 100
@@ -43,7 +43,7 @@ def cleared_once_handled():
 def never_a_difference_at_first():
     row = [0]
     for number in range(COUNT):
-        row[0] = number // (2 * WATCHED)
+        row[0] = number // (2 * PROBED_ITEMS)
         yield row
 
 
@@ -106,14 +106,14 @@ def as_seen(item):
 )
 def test_items_are_what_a_loop_sees(items):
     seen = [as_seen(item) for item in items()]
-    for source in (read_input(items()), with_reservoir(read_input(items()))):
+    for source in (describe_input(items()), with_reservoir(describe_input(items()))):
         chunks = item_chunks(source, 2, 16)
         got = [as_seen(item) for chunk in chunks for item in pickle.loads(chunk.data)]
         assert got == seen
 
 
 def test_a_sample_for_sorting_is_of_what_items_were():
-    read = with_reservoir(read_input(cleared_once_handled()))
+    read = with_reservoir(describe_input(cleared_once_handled()))
     for _ in item_chunks(read, 2, 16):
         pass
     [sample] = sample_for_sorting([read])
@@ -122,24 +122,24 @@ def test_a_sample_for_sorting_is_of_what_items_were():
 
 def test_items_that_stay_as_they_are_are_not_copied():
     rows = [[number] for number in range(COUNT)]
-    assert all(map(lambda a, b: a is b, lasting(iter(rows)), rows))
+    assert all(map(lambda a, b: a is b, stable_items(iter(rows)), rows))
     large = bytearray(snapshots.SHARED_BYTES_MAX)
-    yielded = [*lasting((number, large) for number in range(COUNT))]
+    yielded = [*stable_items((number, large) for number in range(COUNT))]
     assert all(same is large for _, same in yielded)
-    assert all(same is large for same in lasting(itertools.repeat(large, COUNT)))
+    assert all(same is large for same in stable_items(itertools.repeat(large, COUNT)))
 
 
 def test_a_change_that_comes_late_is_an_error():
     def late():
-        yield from ([number] for number in range(WATCHED))
+        yield from ([number] for number in range(PROBED_ITEMS))
         yield from filled_again()
 
     with pytest.raises(InputTypeError, match=r"changed an item of type list .* yield list\(row\)"):
-        list(lasting(late()))
+        list(stable_items(late()))
 
 
 def test_items_that_do_not_pickle_are_passed_on_unchanged():
-    [function] = lasting(iter([lambda: 0]))
+    [function] = stable_items(iter([lambda: 0]))
     assert function() == 0
-    [lock] = lasting(iter([ElementTree]))
+    [lock] = stable_items(iter([ElementTree]))
     assert lock is ElementTree

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import item_splits
-from map_reduce.client.inputs.describe import read_input
+from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.item_splits import item_chunks
 from map_reduce.errors import InputTypeError
 
@@ -32,7 +32,7 @@ def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, byt
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(item_splits, "CHUNK_BYTES_MAX", bytes_max)
         patch.setattr(item_splits, "CHUNK_BYTES_TARGET", bytes_max // 2)
-        chunks = list(item_chunks(read_input(data if known else iter(data)), slots, per_chunk))
+        chunks = list(item_chunks(describe_input(data if known else iter(data)), slots, per_chunk))
     assert list(read_records(chunks)) == list(enumerate(data))
     assert all(len(chunk.data) <= bytes_max or chunk.count == 1 for chunk in chunks)
     if bytes_max == 64 << 20:
@@ -41,12 +41,12 @@ def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, byt
 
 @given(st.dictionaries(st.one_of(st.text(), st.integers()), st.integers()))
 def test_pairs_of_a_mapping(mapping):
-    chunks = list(item_chunks(read_input(mapping), 2, 3))
+    chunks = list(item_chunks(describe_input(mapping), 2, 3))
     assert list(read_records(chunks)) == list(mapping.items())
 
 
 def counts(data, slots=2, per_chunk=16):
-    return [chunk.count for chunk in item_chunks(read_input(data), slots, per_chunk)]
+    return [chunk.count for chunk in item_chunks(describe_input(data), slots, per_chunk)]
 
 
 def large_items(count):
@@ -91,7 +91,7 @@ def test_chunks_of_large_items_stay_near_the_target_and_under_the_bound(monkeypa
     monkeypatch.setattr(item_splits, "CHUNK_BYTES_MAX", 10_000)
     data = [f"{n:0100}" for n in range(5_000)]
     for source in (data, iter(data)):
-        chunks = list(item_chunks(read_input(source), 1, 2))
+        chunks = list(item_chunks(describe_input(source), 1, 2))
         settled = chunks[len(chunks) // 2 : -1]
         assert {chunk.count for chunk in settled} <= {8, 9, 10}
         assert max(len(chunk.data) for chunk in chunks) <= 10_000
@@ -105,13 +105,13 @@ def test_a_wrong_length_loses_no_items():
         def __iter__(self):
             return iter(range(100))
 
-    chunks = item_chunks(read_input(Liar()), 2, 16)
+    chunks = item_chunks(describe_input(Liar()), 2, 16)
     assert [item for _, item in read_records(chunks)] == list(range(100))
 
 
 def test_an_iterator_is_read_only_as_far_as_asked():
     source = itertools.count()
-    chunks = item_chunks(read_input(source), 2, 16)
+    chunks = item_chunks(describe_input(source), 2, 16)
     consumed = next(chunks).count + next(chunks).count
     assert next(source) == consumed
 
@@ -122,7 +122,7 @@ def test_an_exception_of_the_iterable_comes_through():
         raise ZeroDivisionError("mine")
 
     with pytest.raises(ZeroDivisionError, match="mine"):
-        list(item_chunks(read_input(broken()), 2))
+        list(item_chunks(describe_input(broken()), 2))
 
 
 def test_an_item_that_does_not_pickle_is_named():
@@ -130,11 +130,11 @@ def test_an_item_that_does_not_pickle_is_named():
     with pytest.raises(
         InputTypeError, match=r"^item 40 cannot be sent to workers: it is a generator"
     ):
-        list(item_chunks(read_input(iter(data)), 2, 16))
+        list(item_chunks(describe_input(iter(data)), 2, 16))
     with pytest.raises(
         InputTypeError, match=r"^the value of key 'k' cannot be sent to workers: it has"
     ):
-        list(item_chunks(read_input({"j": 1, "k": [iter_forever()]}), 2))
+        list(item_chunks(describe_input({"j": 1, "k": [iter_forever()]}), 2))
 
 
 def iter_forever():

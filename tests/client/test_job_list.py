@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import Options
-from map_reduce.client.cluster.jobs import JobInfo, best_of
-from map_reduce.client.formatting import missed
+from map_reduce.client.cluster.jobs import JobInfo, merge_job_lines
+from map_reduce.client.formatting import format_missing_nodes
 from map_reduce.client.history import records
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError
@@ -24,19 +24,19 @@ def line(phase="map", epoch=1, waiting_for=()):
 def test_the_latest_masters_answer_wins():
     lines = [("old:1", line("map", 1)), ("new:1", line("reduce", 2)), ("w:1", line("watched", 2))]
     for order in (lines, lines[::-1]):
-        assert best_of(order) == [JobInfo("job", "words", "reduce", "new:1", 2)]
+        assert merge_job_lines(order) == [JobInfo("job", "words", "reduce", "new:1", 2)]
 
 
 def test_without_a_master_watchers_report_the_missing_nodes():
     lines = [("old:1", line("map", 1)), ("w:1", line("watched", 2, (GONE,)))]
-    assert best_of(lines) == [
+    assert merge_job_lines(lines) == [
         JobInfo("job", "words", "watched", "", 2, ("gone:9",), waits_for="gone:9")
     ]
 
 
 def test_a_missing_node_is_distinguished_from_the_one_now_at_its_address():
-    assert missed([GONE], ["here:1"]) == "gone:9"
-    moved = missed([GONE, GONE, "gone:8", "here:1"], ["here:1"])
+    assert format_missing_nodes([GONE], ["here:1"]) == "gone:9"
+    moved = format_missing_nodes([GONE, GONE, "gone:8", "here:1"], ["here:1"])
     assert moved == "2 nodes that were at gone:9 and gone:8 and the node that was at here:1"
 
 
@@ -44,15 +44,15 @@ def test_a_job_without_a_master_shows_no_time(monkeypatch):
     status = JobStatus("job", "words", Progress("watched"), (), 0, None, None)
     source = SimpleNamespace(status=lambda tally: status)
     monkeypatch.setattr(records, "find_any_job", lambda access, beginning: "job")
-    monkeypatch.setattr(records, "remembered", lambda memory, job_id: None)
-    monkeypatch.setattr(records, "JobSource", lambda *where: source)
+    monkeypatch.setattr(records, "find_past_job", lambda memory, job_id: None)
+    monkeypatch.setattr(records, "JobPoller", lambda *where: source)
     access = SimpleNamespace(cluster=SimpleNamespace(replicas=5))
-    record = records.record_of(access, "job")
+    record = records.find_cluster_record(access, "job")
     assert record.submitted_at_s is None
     assert "submitted" not in str(record)
     assert "took" not in str(record)
     status = JobStatus("job", "words", Progress("map", elapsed_s=91), (), 0, None, None)
-    assert "took       91 s" in str(records.record_of(access, "job"))
+    assert "took       91 s" in str(records.find_cluster_record(access, "job"))
 
 
 def test_jobs_are_listed_and_attached_to():

@@ -7,11 +7,11 @@ from typing import cast
 
 import pytest
 
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import GetJob, JobStatus, Message, NoJob, Progress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 MASTER, OTHER, THIRD = (Member(Address("node", port), 1) for port in (1, 2, 3))
 LINE = (MASTER, OTHER, THIRD)
@@ -27,13 +27,13 @@ class Ring:
         self.asked: list[tuple[Address, float]] = []
         self.phase = "map"
 
-    def source(self, master: Member | None) -> JobSource:
+    def source(self, master: Member | None) -> JobPoller:
         access = SimpleNamespace(
             peers=SimpleNamespace(request=self._request),
             locate=lambda place: LINE,
             cluster=SimpleNamespace(replicas=3),
         )
-        return JobSource(cast(Access, access), "a job", master)
+        return JobPoller(cast(Session, access), "a job", master)
 
     def _request(self, address: Address, message: GetJob, *kinds: type[Message]) -> Message:
         self.asked.append((address, message.hold_s))
@@ -44,7 +44,7 @@ class Ring:
             return NoJob("a job")
         return JobStatus("a job", "", Progress(self.phase), (), 0, None, master, epoch=1)
 
-    def ask(self, source: JobSource) -> list[tuple[Address, float]]:
+    def ask(self, source: JobPoller) -> list[tuple[Address, float]]:
         self.asked.clear()
         source.status(hold_s=HOLD_S)
         return self.asked

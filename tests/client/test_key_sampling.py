@@ -10,7 +10,7 @@ import pytest
 
 from map_reduce import WholeFiles
 from map_reduce.client.inputs import key_sampling, reservoir
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.inputs.key_sampling import sample_for_sorting
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.reservoir import with_reservoir
@@ -20,7 +20,7 @@ from map_reduce.shipping.items import unpickle
 
 def picked(data):
     """What is read in the place of ``data``, and the records."""
-    [source] = read_inputs(data)
+    [source] = describe_inputs(data)
     if hasattr(source, "records"):
         source = with_reservoir(source)
     read = list(source.records) if hasattr(source, "records") else None
@@ -74,7 +74,7 @@ def test_lines_of_files_from_all_over(tmp_path):
     numbers = sorted(int(line[5:]) for line in lines if line.startswith("line"))
     assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}  # none is cut
     gaps = [after - before for before, after in itertools.pairwise(numbers)]
-    assert max(gaps) < 300_000 / key_sampling.PLACES
+    assert max(gaps) < 300_000 / key_sampling.POSITIONS_MIN
     assert numbers[0] < 300
     for number, line in pairs[:100]:
         if line != "only":
@@ -85,7 +85,7 @@ def test_lines_of_files_from_all_over(tmp_path):
 def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
     monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 8 * 2000)
-    monkeypatch.setattr(key_sampling, "BYTES_MAX", key_sampling.PLACES * 8 * 200)
+    monkeypatch.setattr(key_sampling, "BYTES_MAX", key_sampling.POSITIONS_MIN * 8 * 200)
     each = 400_000 // files
     for file in range(files):
         numbers = range(file * each, (file + 1) * each)
@@ -109,10 +109,10 @@ def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
 
 def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
     monkeypatch.setattr(key_sampling, "PARTITION_INPUT_BYTES", 100_000)
-    for number in range(2 * key_sampling.PLACES):
+    for number in range(2 * key_sampling.POSITIONS_MIN):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
     _, pairs = picked(WholeFiles(str(tmp_path / "*.txt")))
-    assert len(pairs) == key_sampling.PLACES
+    assert len(pairs) == key_sampling.POSITIONS_MIN
 
 
 def test_records_are_picked_from_compressed_files(tmp_path):
@@ -133,7 +133,7 @@ def test_picking_skips_unreadable_and_empty_files(tmp_path):
 
 def test_a_few_splits_of_an_input_in_the_ring_are_sampled(tmp_path):
     splits = tuple(PartItems(b"", None, number) for number in range(100))
-    sources = [RingInput(splits), *map(with_reservoir, read_inputs([1, 2]))]
+    sources = [RingInput(splits), *map(with_reservoir, describe_inputs([1, 2]))]
     assert list(sources[1].records) == [1, 2]
     *sampled, items = sample_for_sorting(sources)
     assert [split.count for split in sampled] == list(range(0, 100, 13))
@@ -155,7 +155,7 @@ def test_many_files_are_not_compared_with_one_another(tmp_path):
 
     for number in range(300):
         (tmp_path / f"{number}.txt").write_text(f"{number}\n")
-    [files] = read_inputs(str(tmp_path / "*.txt"))
+    [files] = describe_inputs(str(tmp_path / "*.txt"))
     paths = tuple(map(Path, files.paths))
     [sampled] = sample_for_sorting([msgspec.structs.replace(files, paths=paths)])
     assert sampled.count > 10

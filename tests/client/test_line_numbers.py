@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from map_reduce import Options, maps, origin
-from map_reduce.client.inputs.line_numbers import needs_numbers
+from map_reduce.client.inputs.line_numbers import needs_line_numbers
 from map_reduce.job import Job
 from map_reduce.shipping.functions import pickle_functions
 
 
 def counted(map_: Callable[..., Any], **options: Any) -> bool:
     job = Job(map_, lambda key, values: values, options=Options(**options))
-    return needs_numbers(job, pickle_functions(job))
+    return needs_line_numbers(job, pickle_functions(job))
 
 
 class Mapper:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from map_reduce.blocks.health import Health
+from map_reduce.blocks.health import BlocksHealth
 from map_reduce.cli.status import status_text
-from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.messages import NodeStatus, Place
@@ -37,9 +37,16 @@ def test_status() -> None:
 def test_ring() -> None:
     places = tuple(Place(member, "member", False, None, (), (), (), ()) for member in NODES)
     report = RingReport(
-        "c", 5, Census(places, ()), NODES, Health((), ()), RecordsHealth(0, (), (), ()), (), ()
+        "c",
+        5,
+        Census(places, ()),
+        NODES,
+        BlocksHealth((), ()),
+        RecordsHealth(0, (), (), ()),
+        (),
+        (),
     )
-    text = report_text(report)
+    text = format_ring_report(report)
     assert len(columns_of_identifiers(text)) == 1, text
 
 

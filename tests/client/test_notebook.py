@@ -13,7 +13,7 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.client.progress import JobProgress
-from map_reduce.client.progress_bar import Bar
+from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import MapError
 
 WAIT_S = 60.0
@@ -101,7 +101,7 @@ def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
     notebook: Notebook,
 ) -> None:
     half = JobProgress("map", 1, 2, 10, 1, 2, 5.0, 0.5, 5.0)
-    with Bar("words", None) as bar:
+    with ProgressBar("words", None) as bar:
         assert bar.is_shown
         bar.show(half)
         assert 'value="0.500"' in notebook.outputs[0]["text/html"]

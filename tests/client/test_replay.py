@@ -13,7 +13,7 @@ import pytest
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.history.listing import past_jobs
-from map_reduce.client.history.sources import scripts_memory
+from map_reduce.client.history.sources import open_script_history
 from map_reduce.errors import ConfigError, JobError, MapError, ReduceError
 
 WAIT_S = 60.0
@@ -64,7 +64,7 @@ def test_the_command_replays_with_stored_functions(tmp_path: Path) -> None:
         return done.stderr
 
     command("run", "lines.txt", "--map", "jobs.py:numbers", "--reduce", "sum")
-    [job] = past_jobs(scripts_memory(), 1)
+    [job] = past_jobs(open_script_history(), 1)
     again = command("replay", job.id[:12])
     assert f'File "{tmp_path / "jobs.py"}", line 2, in numbers' in again
     assert again.count('  File "') == 1  # none of the library's own calls

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from map_reduce.blocks.health import ArcHealth, Health
+from map_reduce.blocks.health import ArcHealth, BlocksHealth
 from map_reduce.cli import health as commands
-from map_reduce.cli.health import ping, ring, status_of
-from map_reduce.client.cluster.findings import findings_of
-from map_reduce.client.cluster.ring_formatting import report_text
+from map_reduce.cli.health import exit_status, ping, ring
+from map_reduce.client.cluster.findings import diagnose_ring
+from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
@@ -40,7 +40,7 @@ WELL = RingReport(
     5,
     Census((place(A), place(B)), ()),
     {A: node(A), B: node(B)},
-    Health((ArcHealth(A, 10, 10, 0, True),), ()),
+    BlocksHealth((ArcHealth(A, 10, 10, 0, True),), ()),
     RecordsHealth(3, (), (), ()),
     (),
     (),
@@ -50,17 +50,17 @@ WELL = RingReport(
 def list_findings(
     report: RingReport, nodes: int | None = None, *, complete: bool = False
 ) -> list[str]:
-    return [str(finding) for finding in findings_of(report, nodes, complete=complete)]
+    return [str(finding) for finding in diagnose_ring(report, nodes, complete=complete)]
 
 
 def test_a_healthy_ring_has_no_findings() -> None:
     assert list_findings(WELL, complete=True) == []
-    assert status_of([]) == 0
-    assert report_text(WELL).endswith("the ring is ideal")
+    assert exit_status([]) == 0
+    assert format_ring_report(WELL).endswith("the ring is ideal")
 
 
 def test_a_ring_with_a_problem_is_not_called_ideal() -> None:
-    text = report_text(WELL, findings_of(WELL, 3))
+    text = format_ring_report(WELL, diagnose_ring(WELL, 3))
     assert "ideal" not in text
     assert "problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:" in text
 
@@ -80,8 +80,8 @@ def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
         "problem with nodes (status 6): 2 of 3",
         "problem with certificates (status 7): n:1: end",
     ]
-    assert status_of(findings_of(report)) == 1
-    assert status_of(findings_of(replace(report, wrong=(), flaws=()))) == 3
+    assert exit_status(diagnose_ring(report)) == 1
+    assert exit_status(diagnose_ring(replace(report, wrong=(), flaws=()))) == 3
 
 
 def test_the_users_number_of_nodes_overrides_the_one_that_nodes_report() -> None:
@@ -93,10 +93,13 @@ def test_the_users_number_of_nodes_overrides_the_one_that_nodes_report() -> None
 
 
 def test_missing_copies_are_a_problem_only_if_completeness_is_required() -> None:
-    health = Health((ArcHealth(A, 10, 10, 4, True),), ())
+    health = BlocksHealth((ArcHealth(A, 10, 10, 4, True),), ())
     report = replace(WELL, health=health, records=RecordsHealth(3, ("a",), (), ()))
     assert list_findings(report) == []
-    assert [finding.word for finding in findings_of(report, complete=True)] == ["records", "copies"]
+    assert [finding.word for finding in diagnose_ring(report, complete=True)] == [
+        "records",
+        "copies",
+    ]
     lost = replace(WELL, records=RecordsHealth(3, ("a",), ("a",), ()))
     assert list_findings(lost, complete=True) == [], (
         "it gets no new members, however long one waits"

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from map_reduce.cli.output import write_results
 from map_reduce.errors import OutputError
-from map_reduce.writers.text import encoded, line_of
+from map_reduce.writers.text import encode_lines, line_formatter
 from map_reduce.writers.values import json_encoder
 
 
@@ -32,7 +32,7 @@ def read_csv(text: str) -> list[list[str]]:
 
 @given(st.lists(st.lists(st.text(alphabet="a,;\"'\r\n\t =é"), min_size=1), min_size=1))
 def test_csv_round_trips(rows: list[list[str]]) -> None:
-    line = line_of("csv-raw")
+    line = line_formatter("csv-raw")
     assert read_csv("".join(line(row[0], row[1:]) for row in rows)) == rows
 
 
@@ -52,9 +52,9 @@ def test_csv_round_trips(rows: list[list[str]]) -> None:
     ],
 )
 def test_text_is_not_read_as_a_formula(text: str) -> None:
-    [[key, value]] = read_csv(line_of("csv")(text, 1))
+    [[key, value]] = read_csv(line_formatter("csv")(text, 1))
     assert (key, value) == (f"'{text}", "1")
-    assert read_csv(line_of("csv-raw")(text, 1)) == [[text, "1"]]
+    assert read_csv(line_formatter("csv-raw")(text, 1)) == [[text, "1"]]
 
 
 @pytest.mark.parametrize(
@@ -62,12 +62,12 @@ def test_text_is_not_read_as_a_formula(text: str) -> None:
     [-5, -2.5, -1e-9, "-5", "-1,5", "-12.5%", "-1.5e+7", "-", "+", "a=b", "x@y.org", "", "'=1"],
 )
 def test_numbers_stay_numbers_and_other_text_as_it_is(value: Any) -> None:
-    assert read_csv(line_of("csv")("key", value)) == [["key", str(value)]]
+    assert read_csv(line_formatter("csv")("key", value)) == [["key", str(value)]]
 
 
 def test_semicolons_are_quoted() -> None:
     """Where the decimal point is a comma, spreadsheets take them for the ends of columns."""
-    assert line_of("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
+    assert line_formatter("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
 
 
 class Colour(enum.Enum):
@@ -136,20 +136,20 @@ def test_values_are_what_people_expect(value: Any, as_json: Any, as_csv: str | N
     if type(value) is dict:
         as_json = {"('a', 1)": 2, "3": 4, "2024-01-31": 5, "null": 6, "7": 8}
     for nested, expected in ((value, as_json), ([1, {"a": value}], [1, {"a": as_json}])):
-        text = line_of("jsonl")("key", nested)
+        text = line_formatter("jsonl")("key", nested)
         assert json.loads(text, parse_constant=pytest.fail) == ["key", expected]
         assert text.endswith("\n")
     if as_csv is not None:
-        assert read_csv(line_of("csv")("key", value)) == [["key", as_csv]]
+        assert read_csv(line_formatter("csv")("key", value)) == [["key", as_csv]]
 
 
 def test_short_floats_have_their_own_digits() -> None:
     numpy = pytest.importorskip("numpy")
     value = numpy.float32(0.1)
     rows = numpy.array([[0.1, 2], [3, math.nan]], "float32")
-    assert line_of("jsonl")("a", value) == '["a", 0.1]\n'
-    assert line_of("jsonl")(value, rows) == "[0.1, [[0.1, 2.0], [3.0, null]]]\n"
-    assert line_of("csv")("a", value) == "a,0.1\n"
+    assert line_formatter("jsonl")("a", value) == '["a", 0.1]\n'
+    assert line_formatter("jsonl")(value, rows) == "[0.1, [[0.1, 2.0], [3.0, null]]]\n"
+    assert line_formatter("csv")("a", value) == "a,0.1\n"
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_short_floats_have_their_own_digits() -> None:
 )
 def test_decimals_keep_all_digits(digits: str) -> None:
     value = decimal.Decimal(digits)
-    line = line_of("jsonl")("key", {"a": [value, math.nan], value: "é"})
+    line = line_formatter("jsonl")("key", {"a": [value, math.nan], value: "é"})
     assert line == f'["key", {{"a": [{digits}, null], "{digits}": "é"}}]\n'
     out = io.TextIOWrapper(io.BytesIO(), "ascii")
     write_results([("ü", value)], out, as_json=True)
@@ -169,14 +169,14 @@ def test_an_unsupported_value_is_reported_with_its_key() -> None:
     for format in ("jsonl", "csv"):
         for value in (b"bytes", 1j, object()):
             with pytest.raises(OutputError, match="'key'"):
-                line_of(format)("key", value)
+                line_formatter(format)("key", value)
 
 
 @pytest.mark.parametrize("half", ["\ud83d", "nice \ud83d", "\ude00 nice"])
 @pytest.mark.parametrize("format", ["jsonl", "text", "csv", "csv-raw", "lines"])
 def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
-    line = line_of(format)
-    data = encoded([line("a", "first"), line("b", half), line("c", "é")]).decode()
+    line = line_formatter(format)
+    data = encode_lines([line("a", "first"), line("b", half), line("c", "é")]).decode()
     assert len(data.splitlines()) == 3
     if format == "jsonl":
         assert json.loads(data.splitlines()[1]) == ["b", half]
@@ -186,7 +186,7 @@ def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
 
 def test_bytes_that_were_escaped_are_written_as_they_were() -> None:
     text = b"caf\xe9".decode("utf-8", "surrogateescape")
-    assert encoded([line_of("lines")("key", text)]) == b"caf\xe9\n"
+    assert encode_lines([line_formatter("lines")("key", text)]) == b"caf\xe9\n"
 
 
 JSON = st.recursive(

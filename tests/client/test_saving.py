@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 
 from map_reduce.cli import output
 from map_reduce.cli.output import largest
-from map_reduce.client.results.destinations import place_of, warn_of_name
+from map_reduce.client.results.destinations import open_destination, warn_of_misleading_name
 from map_reduce.client.results.save import file_name, save
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.writers.compressors import zstd
+from map_reduce.writers.compressors import import_zstd
 from map_reduce.writers.formats import FORMATS, check_format
 
 PARTS = [[[("a", 1), ("b", [2.5, None])], [("ü", True)]], [], [[("c d", "x y")]]]
@@ -30,7 +30,7 @@ FLAT = [[("a", 1), ("b", [2.5, None]), ("ü", True)], [], [("c d", "x y")]]
 
 
 def saved(tmp_path: Path, format: str, parts: Any = PARTS, **how: Any) -> list[Path]:
-    return save(parts, place_of(tmp_path / "out"), format, **how)
+    return save(parts, open_destination(tmp_path / "out"), format, **how)
 
 
 def test_a_file_for_each_part_with_its_keys_in_order(tmp_path):
@@ -48,12 +48,12 @@ def test_a_folder_with_the_name_of_another_format(recwarn):
         ("v1.2", "jsonl"),
         ("a", "csv"),
     ):
-        warn_of_name(name, format)
+        warn_of_misleading_name(name, format)
     assert not recwarn
     with pytest.warns(
         UserWarning, match=r"'x\.csv' becomes a folder, .* format jsonl; for csv, pass"
     ):
-        warn_of_name("x.csv", "jsonl")
+        warn_of_misleading_name("x.csv", "jsonl")
 
 
 def test_text(tmp_path):
@@ -95,7 +95,7 @@ def test_parquet_for_each_key(tmp_path):
 def test_parquet_of_nothing_and_of_several_types(tmp_path):
     assert pq.read_table(saved(tmp_path, "parquet", [[]])[0]).num_rows == 0
     with pytest.raises(OutputError, match="do not fit in common columns"):
-        save([[[("a", 1)]], [[("b", "x")]]], place_of(tmp_path / "other"), "parquet")
+        save([[[("a", 1)]], [[("b", "x")]]], open_destination(tmp_path / "other"), "parquet")
     assert not [*(tmp_path / "other").iterdir()]
 
 
@@ -135,7 +135,7 @@ PAIRS = st.lists(st.tuples(st.text(), st.none() | st.integers() | st.text() | st
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.lists(PAIRS, max_size=3), max_size=3))
 def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):
-    paths = save(parts, place_of(tmp_path_factory.mktemp("saved") / "out"), "jsonl")
+    paths = save(parts, open_destination(tmp_path_factory.mktemp("saved") / "out"), "jsonl")
     for path, part in zip(paths, parts, strict=True):
         with open(path, encoding="utf-8", errors="surrogateescape", newline="\n") as file:
             assert [tuple(json.loads(line)) for line in file] == [
@@ -178,7 +178,7 @@ def test_an_interrupted_save_leaves_nothing(tmp_path):
 
 KILLED = """
 import sys
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.destinations import open_destination as place_of
 from map_reduce.client.results.save import save
 
 def parts():
@@ -196,7 +196,7 @@ def test_a_save_that_is_killed_stops_no_other(tmp_path):
     with subprocess.Popen([sys.executable, "-c", KILLED, out], **pipes) as process:
         assert process.stdout.readline() == b"begun\n"
         with pytest.raises(OutputError, match=r"results are already being saved in"):
-            place_of(out).check()
+            open_destination(out).check()
         process.kill()
     assert [*out.iterdir()]
     (out / "part-00000.txt").write_text("one that had its name already")
@@ -259,7 +259,7 @@ def test_long_names_are_cut_and_differ():
 
 @pytest.mark.parametrize(
     ("packing", "unpacked"),
-    [("gz", gzip.decompress), ("zst", lambda data: zstd().decompress(data))],
+    [("gz", gzip.decompress), ("zst", lambda data: import_zstd().decompress(data))],
 )
 def test_packed_files(tmp_path, packing, unpacked):
     first, second, _ = saved(tmp_path, f"text.{packing}")
@@ -284,15 +284,15 @@ def test_unfinished_files_of_an_earlier_release_do_not_block_a_save(tmp_path):
     (out / ".part-00000.txt.unfinished").touch()
     assert saved(tmp_path, "text") == sorted(out.iterdir())
     with pytest.raises(OutputError, match="not empty"):
-        place_of(out).check()
+        open_destination(out).check()
 
 
 def test_a_folder_with_files_is_not_written_to(tmp_path):
     (tmp_path / "mine").write_text("x")
     with pytest.raises(OutputError, match=r"not empty \(there is mine\)"):
-        place_of(tmp_path).check()
+        open_destination(tmp_path).check()
     with pytest.raises(OutputError, match="is a file, but results are saved in a folder"):
-        place_of(tmp_path / "mine").check()
+        open_destination(tmp_path / "mine").check()
 
 
 def test_formats():

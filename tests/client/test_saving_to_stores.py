@@ -15,7 +15,7 @@ from loopback_only import loopback_only, refusing
 from store_servers import SECRET, S3Server, nothing_kept, s3_server
 
 from map_reduce.client.results import object_store
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import OutputError
 
@@ -32,14 +32,14 @@ def server() -> Iterator[S3Server]:
 
 @pytest.fixture
 def s3(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(object_store, "STILL_S", 0)
+    monkeypatch.setattr(object_store, "ABANDONED_AFTER_S", 0)
     yield server
     for name in server.files.find("books"):
         server.files.rm_file(name)
 
 
 def saved(s3: S3Server, parts: Any = PARTS, **how: Any) -> list[str]:
-    return save(parts, place_of("s3://books/out/", s3.options), "text", **how)
+    return save(parts, open_destination("s3://books/out/", s3.options), "text", **how)
 
 
 def stored_objects(s3: S3Server) -> dict[str, bytes]:
@@ -83,14 +83,14 @@ def test_a_failed_save_leaves_no_files(s3: S3Server, error: type[BaseException])
 def test_a_failure_while_files_get_their_names_leaves_nothing(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit = object_store.InStore._commit
+    commit = object_store.StoreDestination._commit
 
-    def commit_or_fail(bucket: object_store.InStore, name: str) -> None:
+    def commit_or_fail(bucket: object_store.StoreDestination, name: str) -> None:
         if name.endswith("2.txt"):
             raise OSError(f"no, {SECRET}")
         commit(bucket, name)
 
-    monkeypatch.setattr(object_store.InStore, "_commit", commit_or_fail)
+    monkeypatch.setattr(object_store.StoreDestination, "_commit", commit_or_fail)
     with pytest.raises(OutputError, match=r"cannot save results in s3://books/out: no, …"):
         saved(s3)
     assert stored_objects(s3) == {}
@@ -119,16 +119,16 @@ def test_concurrent_saves_to_one_place_are_refused(
 
 def test_unusable_destinations_are_refused(s3: S3Server, tmp_path: Path) -> None:
     with pytest.raises(OutputError, match=r"cannot save results in s3://none/out: .*bucket"):
-        place_of("s3://none/out", s3.options).check()
+        open_destination("s3://none/out", s3.options).check()
     with pytest.raises(
         OutputError, match=r"in folders, at s3://, gs:// and hdfs://; save them in a folder"
     ):
-        place_of("https://127.0.0.1/out")
+        open_destination("https://127.0.0.1/out")
     with refusing() as nobody:
         once = {"retries": {"max_attempts": 0}}
         options = {**s3.options, "endpoint_url": f"http://{nobody}", "config_kwargs": once}
         with pytest.raises(OutputError, match="cannot save results in s3://books/out") as caught:
-            place_of("s3://books/out", options).check()
+            open_destination("s3://books/out", options).check()
     assert SECRET not in str(caught.value)
-    [path] = save([[]], place_of(f"file://{tmp_path}/out"), "text")
+    [path] = save([[]], open_destination(f"file://{tmp_path}/out"), "text")
     assert path == tmp_path / "out" / "part-00000.txt"

@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 
 from map_reduce.client.inputs import file_splits as text_module
 from map_reduce.client.inputs import small_files
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import SPLITS_PER_SLOT, file_plan
-from map_reduce.client.inputs.small_files import FILES_PER_SPLIT_MAX, shared
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import SPLITS_PER_SLOT, plan_file_splits
+from map_reduce.client.inputs.small_files import FILES_PER_SPLIT_MAX, group_small_files
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     FileText,
     FileTexts,
     Split,
     TextFormat,
-    size_bytes_of,
+    get_split_bytes,
 )
 from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
@@ -60,7 +60,7 @@ def test_the_grouping_has_the_fewest_and_most_even_splits(runs, bytes_max, split
     run_ends = [min(end, len(sizes)) for end in make_run_ends(map(len, runs))][: len(sizes)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(small_files, "FILES_PER_SPLIT_MAX", files_max)
-        groups = shared(sizes, run_ends, bytes_max, splits_min)
+        groups = group_small_files(sizes, run_ends, bytes_max, splits_min)
         ways = list(all_ways(sizes, run_ends))
     assert groups in ways
     assert longest(sizes, groups) <= bytes_max
@@ -90,7 +90,7 @@ def write_all(folder: Path, sizes, ending=".txt"):
 
 
 def make_plan(paths, slots):
-    return file_plan(read_input(paths), slots).splits
+    return plan_file_splits(describe_input(paths), slots).splits
 
 
 def counts(splits):
@@ -127,7 +127,7 @@ def test_splits_are_as_large_as_those_of_one_file_of_that_size(tmp_path, monkeyp
     large.write_bytes(b"".join(path.read_bytes() for path in small))
     shared_by, alone = make_plan(small, 1), make_plan([large], 1)
     assert len(shared_by) == len(alone) == 20
-    assert max(map(size_bytes_of, shared_by)) <= 500
+    assert max(map(get_split_bytes, shared_by)) <= 500
 
 
 def test_parts_of_a_file_are_not_shared(tmp_path, monkeypatch):
@@ -167,7 +167,7 @@ def test_files_come_out_as_they_went_in(paths, prefix):
     split = FileTexts.of(texts)
     assert list(split.texts()) == texts
     assert split.prefix.startswith(prefix)
-    assert size_bytes_of(split) == sum(range(len(paths) + 1))
+    assert get_split_bytes(split) == sum(range(len(paths) + 1))
     encoded = msgspec.msgpack.encode(split)
     assert msgspec.msgpack.decode(encoded, type=Split) == split
 

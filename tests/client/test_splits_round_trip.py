@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs import file_splits, item_splits, line_boundaries
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
 
@@ -27,7 +27,7 @@ def read_records(splits):
     return [
         record
         for split, block in splits
-        for batch in batches_of(split, block)
+        for batch in read_batches(split, block)
         for record in zip(batch.keys, batch.values, strict=True)
     ]
 
@@ -64,13 +64,16 @@ def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_pac
                 expected += [(0, text)] if text else []
             else:
                 expected += numbered_lines(text)
-        files = read_input(Files(*paths, encoding=encoding))
-        assert read_records((split, None) for split in file_plan(files, slots).splits) == expected
+        files = describe_input(Files(*paths, encoding=encoding))
+        assert (
+            read_records((split, None) for split in plan_file_splits(files, slots).splits)
+            == expected
+        )
         assert read_records(as_block_splits(files, Path(name))) == expected
 
 
 def as_block_splits(files, folder):
-    for number, block in enumerate(file_blocks(files, 2)):
+    for number, block in enumerate(read_file_blocks(files, 2)):
         path = folder / f"block{number}"
         path.write_bytes(block.data)
         ref = BlockRef(path.name, len(block.data), b"")
@@ -87,5 +90,5 @@ def test_items_and_pairs(data, keyed, bytes_max):
         patch.setattr(item_splits, "CHUNK_BYTES_MAX", bytes_max)
         given_as = {str(n): item for n, item in enumerate(data)} if keyed else data
         expected = list(given_as.items()) if keyed else list(enumerate(data))
-        chunks = [(chunk, None) for chunk in item_chunks(read_input(given_as), 2, 3)]
+        chunks = [(chunk, None) for chunk in item_chunks(describe_input(given_as), 2, 3)]
     assert read_records(chunks) == expected

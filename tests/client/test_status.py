@@ -16,7 +16,7 @@ from message_samples import sample
 
 from map_reduce.cli.status import status_json, status_text
 from map_reduce.client.cluster.status import ClusterStatus
-from map_reduce.client.cluster.stop import _is_there
+from map_reduce.client.cluster.stop import _is_running
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.node import Node
@@ -61,7 +61,7 @@ def test_a_node_that_is_a_child_of_this_process_has_ended_once_it_is_a_zombie() 
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
         member = Member(Address("127.0.0.1", 1), 1)
         node = NodeStatus(member, process.pid, 1, 0, 0, 0, (), None, (), "", "")
-        assert _is_there(access, node)
+        assert _is_running(access, node)
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        assert not _is_there(access, node)
+        assert not _is_running(access, node)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.table_warnings import LOOK_BYTES, warn_of_odd_rows
-from map_reduce.execution.batches import batches_of
+from map_reduce.client.inputs.table_warnings import INSPECTED_BYTES, warn_of_non_data_rows
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Csv, Files, JsonLines
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
@@ -22,9 +22,9 @@ ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
 def warning_for(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        source = read_input(kind(path, **how))
+        source = describe_input(kind(path, **how))
         assert isinstance(source, FileInput)
-        warn_of_odd_rows(source)
+        warn_of_non_data_rows(source)
     return "".join(str(each.message) for each in caught)
 
 
@@ -65,15 +65,15 @@ def test_the_advice_leaves_them_out(tmp_path: Path) -> None:
     how = {"header": ["city", "amount", "days"], "skip_lines": int(advice[2])}
     assert advice[1] == str(how["header"])
     assert warning_for(path, **how) == ""
-    [split] = file_plan(read_input(Csv(path, **how)), 1).splits  # type: ignore[arg-type]
-    [batch] = batches_of(split, None)
+    [split] = plan_file_splits(describe_input(Csv(path, **how)), 1).splits  # type: ignore[arg-type]
+    [batch] = read_batches(split, None)
     assert batch.values[0] == {"city": "Rome", "amount": "12.50", "days": "3"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_the_last_row_of_a_large_table(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "a.csv"
-    text = "city,amount,days\n" + ROWS * (LOOK_BYTES // len(ROWS) * 20)
+    text = "city,amount,days\n" + ROWS * (INSPECTED_BYTES // len(ROWS) * 20)
     path.write_text(text, encoding=encoding)
     assert warning_for(path) == ""
     path.write_text(f"{text}Total,1,2\n", encoding=encoding)

@@ -10,8 +10,8 @@ import pytest
 from transport_world import PATIENCE_S, World, ask
 
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.long_poll import Holds, RequestHold
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.long_poll import LongPoll, LongPolls
 from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
 from map_reduce.transport import pyro_server
 
@@ -24,9 +24,9 @@ class Waiting:
     """A node whose one job has no news until :meth:`tell`."""
 
     def __init__(self, holds_max: int = 1000) -> None:
-        self.changes = Changes()
+        self.changes = ChangeListeners()
         self.news = False
-        self.holds = Holds(
+        self.holds = LongPolls(
             self.changes, lambda message: self.news, lambda name: self.news, holds_max=holds_max
         )
         self.held = threading.Semaphore(0)
@@ -34,7 +34,7 @@ class Waiting:
     def answer(self, request: Request) -> Message:
         return No("news" if self.news else "none")
 
-    def to_hold(self, request: Request) -> RequestHold | None:
+    def to_hold(self, request: Request) -> LongPoll | None:
         hold = self.holds.to_hold(request)
         if hold is not None:
             self.held.release()
@@ -135,7 +135,7 @@ def test_closing_either_end_ends_it(
 def test_a_fault_in_deciding_costs_nothing_but_the_wait(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def faulty(request: Request) -> RequestHold | None:
+    def faulty(request: Request) -> LongPoll | None:
         raise ValueError("a defect")
 
     _, address = world.node(lambda request: Done(), to_hold=faulty)

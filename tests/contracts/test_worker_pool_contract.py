@@ -31,7 +31,7 @@ from worker_orders import (
 from map_reduce.errors import Refused
 from map_reduce.messages import AttemptId, Checked, MapOutput, ReduceOutput
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.workers.protocol import Assignment, WorkerPool
+from map_reduce.workers.interface import Assignment, WorkerPool
 
 Make = Callable[[int], AbstractContextManager[WorkerPool]]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.client.dashboard.time_left import time_left
-from map_reduce.client.dashboard.views import failure_of
+from map_reduce.client.dashboard.views import failure_view
 from map_reduce.errors import MapError
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.messages import AttemptId, Failure, PaceMark, Progress
-from map_reduce.workers.crashes import escaped
+from map_reduce.workers.crashes import describe_exception
 
 
 def marks(*at: tuple[float, int, int]) -> list[PaceMark]:
@@ -57,7 +57,9 @@ def inverse(number: int) -> float:
 def failure(error: BaseException, advice: str = "") -> Failure:
     where = "in map, at line 17 of /data/a: b.txt (counted from 0): '0'"
     attempt = AttemptId("0" * 64, "map", 3, 0, 1)
-    return Stopped(MapError, where, original=error).failure(attempt, "10.0.0.1:9000", advice)
+    return UserCodeFailure(MapError, where, original=error).failure(
+        attempt, "10.0.0.1:9000", advice
+    )
 
 
 def test_a_failure_message_is_parsed_into_its_parts() -> None:
@@ -65,7 +67,7 @@ def test_a_failure_message_is_parsed_into_its_parts() -> None:
         inverse(0)
     reported = failure(raised.value, "an advice")
     again = "The same has happened in attempt 1 on 10.0.0.2:9000, so it was not tried again."
-    shown = failure_of(Failure(reported.kind, f"{reported.message}\n{again}"))
+    shown = failure_view(Failure(reported.kind, f"{reported.message}\n{again}"))
     assert shown["what"] == "ZeroDivisionError: division by zero"
     assert shown["where"] == "in map, at line 17 of /data/a: b.txt (counted from 0): '0'"
     assert shown["on"] == "on node 10.0.0.1:9000, map task 3, attempt 1"
@@ -81,9 +83,9 @@ def test_a_failure_message_is_parsed_into_its_parts() -> None:
 
 def test_any_other_failure_is_shown_in_full() -> None:
     text = "for 30 s there has been no node.\nStart one."
-    shown = failure_of(Failure("NoNodeError", text))
+    shown = failure_view(Failure("NoNodeError", text))
     assert (shown["what"], shown["where"], shown["frames"]) == (text, "", [])
-    reported = escaped(
+    reported = describe_exception(
         RecursionError("too deep"), AttemptId("0" * 64, "map", 3, 0, 1), "a:1"
     ).failure
-    assert "nested too deep" in failure_of(reported)["what"]
+    assert "nested too deep" in failure_view(reported)["what"]

@@ -10,7 +10,7 @@ import pytest
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.client.dashboard import sources
-from map_reduce.client.dashboard.sources import ASKED_MAX, ClusterShown
+from map_reduce.client.dashboard.sources import ASKED_MAX, ClusterSource
 from map_reduce.messages import (
     Cluster,
     FindSuccessor,
@@ -28,7 +28,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.session.cluster import Access, connect
+from map_reduce.session.cluster import Session, connect
 
 JOB = "0" * 64
 
@@ -74,14 +74,16 @@ def nodes() -> ManyNodes:
 
 
 @pytest.fixture
-def access(nodes: ManyNodes) -> Iterator[Access]:
+def access(nodes: ManyNodes) -> Iterator[Session]:
     connection = connect([nodes.members[0].address], nodes)
     yield connection
     connection.close()
 
 
-def test_all_views_together_ask_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Access) -> None:
-    source = ClusterShown(access, "many nodes")
+def test_all_views_together_ask_a_hundred_nodes_at_a_time(
+    nodes: ManyNodes, access: Session
+) -> None:
+    source = ClusterSource(access, "many nodes")
     for _ in range(3):
         jobs, ring = source.answer("jobs"), source.answer("ring")
     assert jobs["nodes"] == len(ring["nodes"]) == 1000
@@ -90,18 +92,18 @@ def test_all_views_together_ask_a_hundred_nodes_at_a_time(nodes: ManyNodes, acce
 
 
 def test_all_nodes_are_known_after_enough_rounds(
-    monkeypatch: pytest.MonkeyPatch, nodes: ManyNodes, access: Access
+    monkeypatch: pytest.MonkeyPatch, nodes: ManyNodes, access: Session
 ) -> None:
-    monkeypatch.setattr(sources, "RENEW_S", 0.0)
-    source = ClusterShown(access, "many nodes")
+    monkeypatch.setattr(sources, "REFRESH_S", 0.0)
+    source = ClusterSource(access, "many nodes")
     for _ in range(10):
         ring = source.answer("ring")
     assert all(node["known"] for node in ring["nodes"])
     assert nodes.asked[GetNode] == 1000
 
 
-def test_prints_come_from_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Access) -> None:
-    source = ClusterShown(access, "many nodes")
+def test_prints_come_from_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Session) -> None:
+    source = ClusterSource(access, "many nodes")
     assert len(source.answer(f"prints/{JOB}")["lines"]) == ASKED_MAX == nodes.asked[GetOutput]
     for _ in range(9):
         response = source.answer(f"prints/{JOB}")

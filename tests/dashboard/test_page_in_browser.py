@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.dashboard.script_source import ScriptsShown
-from map_reduce.client.dashboard.server import PageServer
-from map_reduce.client.dashboard.views import large_ring_of
+from map_reduce.client.dashboard.script_source import ScriptSource
+from map_reduce.client.dashboard.server import DashboardServer
+from map_reduce.client.dashboard.views import large_ring_view
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.job import Options
 from map_reduce.messages.identifiers import Address, Member
@@ -121,7 +121,7 @@ def busy(number: int, item: str) -> list[tuple[str, int]]:
 
 def test_a_scripts_job_has_its_prints_and_its_profile(browser: Any, script: Any) -> None:
     named = types.FunctionType(busy.__code__.replace(co_name=EVIL), globals(), "busy")
-    shown = PageServer(ScriptsShown(None))  # as of map-reduce dashboard
+    shown = DashboardServer(ScriptSource(None))  # as of map-reduce dashboard
     try:
         with opened(browser, shown.link()) as page:
             page.get_by_role("heading", name="Jobs").wait_for()
@@ -190,11 +190,11 @@ class ManyNodes:
 
     def answer(self, question: str) -> Any:
         silent = {self.members[0]: f"{self.members[0]} does not answer"}
-        return {**large_ring_of(self.members, {}, silent, 5), "where": question}
+        return {**large_ring_view(self.members, {}, silent, 5), "where": question}
 
 
 def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
-    shown = PageServer(ManyNodes(200))
+    shown = DashboardServer(ManyNodes(200))
     try:
         with opened(browser, f"{shown.link()}/ring") as page:
             page.get_by_text("The 200 nodes as a table").click()

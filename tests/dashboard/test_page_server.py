@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from map_reduce.client.dashboard.auth import KEPT_MAX, Doors
-from map_reduce.client.dashboard.cache import FRESH_S, SharedAnswers
-from map_reduce.client.dashboard.server import SESSION_HEADER, PageServer
+from map_reduce.client.dashboard.auth import KEYS_MAX, SessionStore
+from map_reduce.client.dashboard.cache import FRESH_S, ResponseCache
+from map_reduce.client.dashboard.server import SESSION_HEADER, DashboardServer
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 
 TEXT = '</script><img src=x onerror="alert(1)"> & \u202e \ud800'
@@ -43,13 +43,15 @@ class Reply(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def page() -> Iterator[PageServer]:
-    server = PageServer(FakeJobs(), reached_by=["jobs.example.org"])
+def page() -> Iterator[DashboardServer]:
+    server = DashboardServer(FakeJobs(), reached_by=["jobs.example.org"])
     yield server
     server.close()
 
 
-def ask(page: PageServer, path: str, method: str = "GET", body: str = "", **headers: str) -> Reply:
+def ask(
+    page: DashboardServer, path: str, method: str = "GET", body: str = "", **headers: str
+) -> Reply:
     """``headers``: with _ for -."""
     host = page.address.removeprefix("http://").rstrip("/")
     connection = http.client.HTTPConnection(host, timeout=30)
@@ -65,7 +67,7 @@ def ask(page: PageServer, path: str, method: str = "GET", body: str = "", **head
         connection.close()
 
 
-def log_in(page: PageServer) -> str:
+def log_in(page: DashboardServer) -> str:
     key = page.link().partition("#")[2]
     session: str = json.loads(ask(page, "/enter", "POST", key).text)
     return session
@@ -78,52 +80,54 @@ def with_session(session: str) -> dict[str, str]:
 # ------------------------------------------------------------------ the link
 
 
-def test_a_link_opens_the_page_once(page: PageServer) -> None:
+def test_a_link_opens_the_page_once(page: DashboardServer) -> None:
     key = page.link().partition("#")[2]
     session = json.loads(ask(page, "/enter", "POST", key).text)
     assert json.loads(ask(page, "/answers/jobs", **with_session(session)).text)["values"]
     assert ask(page, "/enter", "POST", key).status == 403
 
 
-def test_a_logged_in_browser_can_make_a_link_for_another_one(page: PageServer) -> None:
+def test_a_logged_in_browser_can_make_a_link_for_another_one(page: DashboardServer) -> None:
     link_reply = ask(page, "/link", "POST", **with_session(log_in(page)))
     assert ask(page, "/enter", "POST", json.loads(link_reply.text)).status == 200
     assert ask(page, "/link", "POST").status == 401
 
 
 @pytest.mark.parametrize("key", ["", "0" * 43, "x" * 5000, "\xff\x00"])
-def test_an_invalid_key_is_refused(page: PageServer, key: str) -> None:
+def test_an_invalid_key_is_refused(page: DashboardServer, key: str) -> None:
     assert ask(page, "/enter", "POST", key).status == 403
 
 
 @pytest.mark.parametrize("session", ["", "0" * 43, "é"])
-def test_answers_need_a_session(page: PageServer, session: str) -> None:
+def test_answers_need_a_session(page: DashboardServer, session: str) -> None:
     reply = ask(page, "/answers/jobs", **with_session(session))
     assert reply.status == 401
     assert "onerror" not in reply.text
 
 
-def test_a_key_is_no_session_and_a_session_no_key(page: PageServer) -> None:
+def test_a_key_is_no_session_and_a_session_no_key(page: DashboardServer) -> None:
     key = page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **with_session(key)).status == 401
     assert ask(page, "/enter", "POST", log_in(page)).status == 403
 
 
 def test_links_and_sessions_do_not_pile_up() -> None:
-    sessions = Doors()
-    keys = [sessions.new_key() for _ in range(KEPT_MAX + 1)]
+    sessions = SessionStore()
+    keys = [sessions.new_key() for _ in range(KEYS_MAX + 1)]
     assert sessions.redeem(keys[0]) is None
     first, second = sessions.redeem(keys[1]), sessions.redeem(keys[2])
     assert first is not None
     assert second is not None
-    for _ in range(KEPT_MAX):
+    for _ in range(KEYS_MAX):
         sessions.redeem(sessions.new_key())
         assert sessions.is_valid(second)  # a session in use stays
     assert not sessions.is_valid(first)
 
 
 def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
-    server = PageServer(FakeJobs(), reached_by=["one.example", "https://jobs.example.org/team"])
+    server = DashboardServer(
+        FakeJobs(), reached_by=["one.example", "https://jobs.example.org/team"]
+    )
     try:
         address, _, key = server.link().partition("#")
         assert address == "https://jobs.example.org/team/"
@@ -138,14 +142,16 @@ def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
 
 @pytest.mark.parametrize("path", ["/", "/page.js", "/answers/jobs"])
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "[::"])
-def test_other_host_names_are_refused(page: PageServer, path: str, host: str) -> None:
+def test_other_host_names_are_refused(page: DashboardServer, path: str, host: str) -> None:
     """Else a domain that points to loopback could have a browser read the page."""
     reply = ask(page, path, Host=host, **with_session(log_in(page)))
     assert reply.status == 403
 
 
 @pytest.mark.parametrize("host", ["localhost:8000", "127.0.0.1", "[::1]:80", "jobs.example.org"])
-def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(page: PageServer, host: str) -> None:
+def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(
+    page: DashboardServer, host: str
+) -> None:
     assert ask(page, "/", Host=host).status == 200
     origin = {"Origin": f"https://{host}"}
     reply = ask(page, "/answers/jobs", Host=host, **origin, **with_session(log_in(page)))
@@ -165,7 +171,7 @@ def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(page: PageServer, ho
     ids=str,
 )
 def test_requests_that_other_sites_make_are_refused(
-    page: PageServer, headers: dict[str, str]
+    page: DashboardServer, headers: dict[str, str]
 ) -> None:
     session, key = log_in(page), page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **headers, **with_session(session)).status == 403
@@ -173,7 +179,7 @@ def test_requests_that_other_sites_make_are_refused(
     assert ask(page, "/enter", "POST", key).status == 200, "the key was used up"
 
 
-def test_other_sites_cannot_read_or_frame_the_page(page: PageServer) -> None:
+def test_other_sites_cannot_read_or_frame_the_page(page: DashboardServer) -> None:
     reply = ask(page, "/", Origin="https://evil.example")
     assert not [name for name in reply.headers if name.lower().startswith("access-control")]
     assert "frame-ancestors 'none'" in reply.headers["Content-Security-Policy"]
@@ -182,11 +188,11 @@ def test_other_sites_cannot_read_or_frame_the_page(page: PageServer) -> None:
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/../server.py", "/page.css/", "//etc/passwd"])
-def test_there_are_no_files_but_those_of_the_page(page: PageServer, path: str) -> None:
+def test_there_are_no_files_but_those_of_the_page(page: DashboardServer, path: str) -> None:
     assert ask(page, path).status == 404
 
 
-def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: PageServer) -> None:
+def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: DashboardServer) -> None:
     names = ("", "page.css", "base.js", "charts.js", "job.js", "jobs.js", "ring.js", "page.js")
     files = [ask(page, f"/{name}") for name in names]
     assert [file.status for file in files] == [200] * len(files)
@@ -199,27 +205,27 @@ def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: PageServer)
 # ------------------------------------------------------------------ answers
 
 
-def test_users_text_arrives_as_it_is(page: PageServer) -> None:
+def test_users_text_arrives_as_it_is(page: DashboardServer) -> None:
     reply = ask(page, "/answers/jobs", **with_session(log_in(page)))
     assert reply.headers["Content-Type"] == "application/json"
     assert reply.headers["X-Content-Type-Options"] == "nosniff"
     assert json.loads(reply.text) == {"values": {"name": TEXT}, "problem": "", "gone": False}
 
 
-def test_an_answer_that_a_page_has_is_not_sent_again(page: PageServer) -> None:
+def test_an_answer_that_a_page_has_is_not_sent_again(page: DashboardServer) -> None:
     session = log_in(page)
     tag = ask(page, "/answers/jobs", **with_session(session)).headers["ETag"]
     again = ask(page, "/answers/jobs", If_None_Match=tag, **with_session(session))
     assert (again.status, again.text) == (304, "")
 
 
-def test_an_unknown_question_is_not_found(page: PageServer) -> None:
+def test_an_unknown_question_is_not_found(page: DashboardServer) -> None:
     assert ask(page, "/answers/secrets", **with_session(log_in(page))).status == 404
 
 
 def test_fifty_pages_ask_the_cluster_once() -> None:
     jobs = FakeJobs()
-    answers = SharedAnswers(jobs, lambda: 0.0)
+    answers = ResponseCache(jobs, lambda: 0.0)
     pages = [threading.Thread(target=answers.get, args=["jobs"]) for _ in range(50)]
     for thread in pages:
         thread.start()
@@ -237,7 +243,7 @@ def test_expensive_answers_are_cached_longer() -> None:
             return super().answer(question)
 
     jobs = SlowJobs()
-    answers = SharedAnswers(jobs, lambda: clock[0], lambda: clock[0])
+    answers = ResponseCache(jobs, lambda: clock[0], lambda: clock[0])
     for _ in range(400):
         answers.get("jobs")
         clock[0] += 0.25
@@ -246,7 +252,7 @@ def test_expensive_answers_are_cached_longer() -> None:
 
 def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
     clock, jobs = [0.0], FakeJobs()
-    answers = SharedAnswers(jobs, lambda: clock[0])
+    answers = ResponseCache(jobs, lambda: clock[0])
     answers.get("jobs")
     responses = []
     for error in (ClusterError("no node answers"), JobLostError("forgotten"), ValueError("defect")):
@@ -259,15 +265,15 @@ def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
     assert "ValueError" in responses[2]["problem"]
 
 
-def test_a_port_that_is_taken_is_named(page: PageServer) -> None:
+def test_a_port_that_is_taken_is_named(page: DashboardServer) -> None:
     port = int(page.address.rstrip("/").rpartition(":")[2])
     with pytest.raises(ConfigError, match=str(port)):
-        PageServer(FakeJobs(), port=port)
+        DashboardServer(FakeJobs(), port=port)
 
 
 def test_open_pages_see_the_end_before_the_server_goes() -> None:
     jobs = FakeJobs()
-    server = PageServer(jobs)
+    server = DashboardServer(jobs)
     session = with_session(log_in(server))
     ask(server, "/answers/jobs", **session)
     closing = threading.Thread(target=server.close, args=[60.0])
@@ -281,7 +287,7 @@ def test_open_pages_see_the_end_before_the_server_goes() -> None:
 
 def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> None:
     jobs = FakeJobs()
-    answers = SharedAnswers(jobs)
+    answers = ResponseCache(jobs)
     early = answers.get("jobs")
     closing = threading.Thread(target=answers.drain, args=[30.0])
     closing.start()
@@ -296,7 +302,7 @@ def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> No
 
 
 def test_without_a_page_nothing_is_waited_for() -> None:
-    closing = threading.Thread(target=PageServer(FakeJobs()).close, args=[1e6])
+    closing = threading.Thread(target=DashboardServer(FakeJobs()).close, args=[1e6])
     closing.start()
     closing.join(30.0)
     assert not closing.is_alive()

@@ -73,7 +73,7 @@ def test_any_executor_will_do(capsys):
 
 class Old(Threads):
     def run(self, call):
-        return Returned(msgspec.msgpack.encode(host.EngineWorker("0.1.0", "3.9")), None)
+        return Returned(msgspec.msgpack.encode(host.WorkerVersions("0.1.0", "3.9")), None)
 
 
 def test_workers_run_what_this_process_runs():

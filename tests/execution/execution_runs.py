@@ -16,8 +16,8 @@ from typing import Any
 import map_reduce
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.shuffle.memory import Gauge
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -38,7 +38,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps
-from map_reduce.shipping.functions import recognised
+from map_reduce.shipping.functions import recognise_sum
 
 NODE = Address("127.0.0.1", 9000)
 PHASES = {MapWork: "map", ReduceWork: "reduce", WholeWork: "whole"}
@@ -77,19 +77,19 @@ def attempt(
     functions: LoadedFunctions,
     output: Path,
     local: LocalInput | None = None,
-    tracker: Tracker | None = None,
+    tracker: ProgressTracker | None = None,
     careful: bool = False,
     skipping: Skipping | None = None,
-    gauge: Gauge | None = None,
+    gauge: SpillGauge | None = None,
 ) -> tuple[Outcome, Path | None]:
     """Run an attempt with these functions, which the client would have described."""
-    reduce, combine = recognised(functions.reduce), recognised(functions.combine)
+    reduce, combine = recognise_sum(functions.reduce), recognise_sum(functions.combine)
     functions = functions._replace(reduce=reduce, combine=combine)
     return run_attempt(
         order_for(work, careful, skipping=skipping),
         local or LocalInput(),
         output,
-        tracker or Tracker(),
+        tracker or ProgressTracker(),
         functions,
         str(NODE),
         gauge,
@@ -193,7 +193,7 @@ import pickle, sys
 from pathlib import Path
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.functions import load_functions
-from map_reduce.execution.progress import Tracker
+from map_reduce.execution.progress import ProgressTracker as Tracker
 pickled, order, local, output = pickle.load(sys.stdin.buffer)
 outcome, path = run_attempt(order, local, output, Tracker(), load_functions(pickled), "n:1")
 sys.stdout.buffer.write(pickle.dumps((outcome, path)))

@@ -18,8 +18,8 @@ from test_record_batches import file_split
 from map_reduce import counter
 from map_reduce.counters import counting
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.wrappers import position_of
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.reduce.wrappers import key_position
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -118,7 +118,7 @@ def test_the_result_is_that_of_the_good_records(
 ) -> None:
     functions = LoadedFunctions(map, listed if combine is None else listed_flat, combine)
     with folder() as here:
-        tracker = Tracker(lambda *noted: None)
+        tracker = ProgressTracker(lambda *noted: None)
         work = WholeWork(items_split(items))
         outcome, path = attempt(work, functions, here / "o", None, tracker, careful, ANY)
         results, counted = of_good_ones(items)
@@ -212,7 +212,7 @@ def test_known_bad_records_are_not_mapped(tmp_path: Path) -> None:
 
     known = (
         Suspect("map", 1, BadRecord("line of b", "", "died")),
-        Suspect("reduce", position_of("c"), BadRecord("key 'c'", "", "died")),
+        Suspect("reduce", key_position("c"), BadRecord("key 'c'", "", "died")),
     )
     functions = LoadedFunctions(watching, reduce, None)
     for split in (
@@ -242,7 +242,7 @@ def test_keys_are_known_by_their_hash(tmp_path: Path) -> None:
     whole = results_of(*attempt(work, functions, tmp_path / "r", local))
     for place, (key, _) in enumerate(whole):
         bad = BadRecord(f"key {key!r}", "", "died")
-        known = (Suspect("reduce", position_of(key), bad),)
+        known = (Suspect("reduce", key_position(key), bad),)
         outcome, file = attempt(
             work, functions, tmp_path / "r", local, careful=True, skipping=Skipping(-1, known)
         )

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from map_reduce import maps, reducers
-from map_reduce.execution.functions import prepared
+from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.map import builtin_maps
-from map_reduce.execution.map.builtin_maps import literal_of
+from map_reduce.execution.map.builtin_maps import required_literal
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.messages import (
     BlockRef,
@@ -90,7 +90,12 @@ class Ended:
 def run(function: Any, reduce: Any, split: Split, partitions: int = 0, block: Any = None) -> Ended:
     work = MapWork(split, partitions) if partitions else WholeWork(split)
     with folder() as here:
-        given = work, prepared(function, reduce, None), here / "out", LocalInput(split=block)
+        given = (
+            work,
+            assemble_functions(function, reduce, None),
+            here / "out",
+            LocalInput(split=block),
+        )
         outcome, path = attempt(*given)
         if isinstance(outcome, Failed):
             return Ended(outcome, None)
@@ -130,7 +135,7 @@ def test_the_text_fast_path_gives_the_same_as_calling_map(
         path = here / "text"
         path.write_bytes(text)
         quickly = run(function, reduce, split_of(path), partitions)
-        patch_everywhere(patch, is_ready_made=lambda functions: False)
+        patch_everywhere(patch, has_text_fast_path=lambda functions: False)
         assert quickly == run(function, reduce, split_of(path), partitions)
 
 
@@ -186,7 +191,7 @@ def test_plain_text_in_every_kind_of_split(only_quickly, tmp_path, function, fou
     ],
 )
 def test_the_required_literal_of_a_pattern_is_found(pattern, literal):
-    assert literal_of(re.compile(pattern)) == literal.encode()
+    assert required_literal(re.compile(pattern)) == literal.encode()
 
 
 def test_slow_lines_are_left_to_the_map_loop(tmp_path, monkeypatch):

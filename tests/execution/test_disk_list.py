@@ -19,9 +19,9 @@ from execution_runs import folder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.execution.reduce.secondary_sort import InOrder
+from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle import disk_list, value_file
-from map_reduce.execution.shuffle.disk_list import ListValues, StoredValues, Values
+from map_reduce.execution.shuffle.disk_list import DiskListValues, DiskValues, DiskValuesBuilder
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.util.ordering import in_order
@@ -49,8 +49,8 @@ def values() -> Iterator[Any]:
 
 def stored(here: Any, items: Any) -> Any:
     file = ValueFile(here)
-    other = StoredValues(file)  # whose pieces lie between
-    mine = StoredValues(file)
+    other = DiskValuesBuilder(file)  # whose pieces lie between
+    mine = DiskValuesBuilder(file)
     for number, item in enumerate(items):
         if number % 3:
             mine.append(item)
@@ -130,7 +130,7 @@ def test_disk_values_behave_like_a_list(items: list[Any], steps: list[tuple[Any,
 
 def test_all_list_methods_are_overridden() -> None:
     inherited = {"__class_getitem__", "__getattribute__", "__new__"}
-    assert vars(list).keys() - vars(Values).keys() <= inherited
+    assert vars(list).keys() - vars(DiskValues).keys() <= inherited
 
 
 def test_disk_values_are_instances_of_list(values: Any) -> None:
@@ -219,11 +219,11 @@ def test_changes_of_stored_values_are_kept() -> None:
 def test_values_are_given_to_reduce_in_order(items: Any, key: Any) -> None:
     mixed = random.Random(3).sample([*items, *items], 2 * len(items))
     with folder() as here:
-        got = InOrder(lambda _, values: values, key)("k", stored(here, mixed))
-        assert type(got) is ListValues
+        got = SortingReduce(lambda _, values: values, key)("k", stored(here, mixed))
+        assert type(got) is DiskListValues
         assert [*got] == in_order(mixed, key)
         with pytest.raises(TypeError):
-            InOrder(lambda _, values: values, None)("k", stored(here, [*mixed, 1, "x", {1}]))
+            SortingReduce(lambda _, values: values, None)("k", stored(here, [*mixed, 1, "x", {1}]))
 
 
 def test_values_that_are_added_while_they_are_read_are_read_too(values: Any) -> None:
@@ -256,7 +256,7 @@ def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
     with folder() as here:
         values = stored(here, range(10_000))
         assert type(values[:5]) is list
-        assert type(values[:9_000]) is ListValues
+        assert type(values[:9_000]) is DiskListValues
         assert [*islice(values[::-1], 2)] == [9999, 9998]
 
 
@@ -266,7 +266,7 @@ def test_the_error_explains_that_the_values_do_not_fit(
     def full(self: Any) -> Any:
         raise MemoryError
 
-    monkeypatch.setattr(Values, "__iter__", full)
+    monkeypatch.setattr(DiskValues, "__iter__", full)
 
     def change_many() -> None:
         for at in range(0, 100, 2):
@@ -285,10 +285,10 @@ def test_an_array_has_all_values(values: Any) -> None:
 
 
 def test_values_whose_references_do_not_fit_are_no_list_for_c_code(tmp_path) -> None:
-    collected = StoredValues(ValueFile(tmp_path, bound_bytes=64))
+    collected = DiskValuesBuilder(ValueFile(tmp_path, bound_bytes=64))
     collected.extend(range(100))
     values = collected.view()
-    assert type(values) is Values
+    assert type(values) is DiskValues
     assert isinstance(values, list)
     assert array("q", values).tolist() == values == [*range(100)]
     with pytest.raises(TypeError, match=r"pass it list\(values\)"):
@@ -355,6 +355,6 @@ def test_a_change_that_cannot_reach_a_sorted_copy_is_an_error(tmp_path) -> None:
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_a_sort_key_that_raises_stop_iteration_drops_no_values(tmp_path, on_disk) -> None:
     words = ["b", "", "a"] * 5
-    by_first_letter = InOrder(lambda _, values: values, lambda word: next(iter(word)))
+    by_first_letter = SortingReduce(lambda _, values: values, lambda word: next(iter(word)))
     with pytest.raises((StopIteration, RuntimeError)):
         by_first_letter("k", stored(tmp_path, words) if on_disk else words)

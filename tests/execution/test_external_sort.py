@@ -14,10 +14,10 @@ from test_spilling import Tight
 
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.reduce import external_sort
-from map_reduce.execution.reduce.external_sort import SortedRuns, whole
-from map_reduce.execution.shuffle.disk_list import ListValues
-from map_reduce.execution.shuffle.memory import Gauge, Unbounded
-from map_reduce.execution.shuffle.segments import encoded
+from map_reduce.execution.reduce.external_sort import SortedRuns, group_merged_blocks
+from map_reduce.execution.shuffle.disk_list import DiskListValues
+from map_reduce.execution.shuffle.memory import SpillGauge, UnboundedGauge
+from map_reduce.execution.shuffle.segments import encode_segment
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.messages import Failed, MapWork, Outcome, ReduceOutput
 
@@ -52,7 +52,7 @@ def test_the_merge_of_runs_is_the_sort_of_all(runs: list[list[Any]], every: int)
         merged = sorted_runs.merged()
         got = [
             (key, list(values))
-            for keys, lists, _ in whole(merged, Tight(every), ValueFile(here))
+            for keys, lists, _ in group_merged_blocks(merged, Tight(every), ValueFile(here))
             for key, values in zip(keys, lists, strict=True)
         ]
         held = sorted_runs.held_bytes
@@ -71,7 +71,7 @@ class Reduced(NamedTuple):
 
 
 def reduced(
-    splits: list[list[tuple[Any, Any]]], reduce: Any, gauge: Gauge, size: int = 4
+    splits: list[list[tuple[Any, Any]]], reduce: Any, gauge: SpillGauge, size: int = 4
 ) -> Reduced:
     """A reduce task that sorts, over these map outputs: pairs of different keys, in pieces."""
     functions = LoadedFunctions(lambda *given: [], reduce, None, sorts=True)
@@ -81,7 +81,7 @@ def reduced(
             data = b""
             for at in range(0, len(pairs), size):
                 keys, values = map(list, zip(*pairs[at : at + size], strict=True))
-                data += encoded(0, keys, [1] * len(keys), values)
+                data += encode_segment(0, keys, [1] * len(keys), values)
             (path := here / f"m{number}").write_bytes(data)
             mapped.append((path, (len(data),)))
         work, local = reduce_work(mapped, 0, 1)
@@ -130,7 +130,7 @@ def test_keys_of_another_type_do_not_change_the_merged_results(
     splits: list[dict[Any, int]], every: int
 ) -> None:
     given = [list(split.items()) for split in splits]
-    expected = reduced(given, kept, Unbounded())
+    expected = reduced(given, kept, UnboundedGauge())
     got = reduced(given, kept, Tight(every))
     assert got.results == expected.results
     assert isinstance(got.outcome, ReduceOutput)
@@ -139,7 +139,7 @@ def test_keys_of_another_type_do_not_change_the_merged_results(
 def test_keys_of_different_runs_that_have_no_order_are_named() -> None:
     for one, other in (("a", 1), ((1, "a"), ("a", 1)), ((1, 2), (1, "a"))):
         splits = [[(one, 1)], [((one, 0) if type(one) is tuple else one + "b", 2)], [(other, 3)]]
-        for gauge in (Tight(1), Tight(2), Unbounded()):
+        for gauge in (Tight(1), Tight(2), UnboundedGauge()):
             outcome = reduced(splits, kept, gauge).outcome
             assert isinstance(outcome, Failed)
             assert "cannot be sorted" in outcome.failure.message
@@ -157,7 +157,7 @@ def test_values_of_a_key_in_all_runs_are_read_from_disk() -> None:
     assert dict(got.results)["c"] == [*range(200)]
     assert [key for key, _ in got.results] == sorted(key for key, _ in got.results)
     assert len(got.results) == 601
-    assert kinds >= {("c", ListValues), ("a000", list)}
+    assert kinds >= {("c", DiskListValues), ("a000", list)}
 
 
 class Name(str):

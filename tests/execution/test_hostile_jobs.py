@@ -21,7 +21,7 @@ import pytest
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 
 from map_reduce import reducers
-from map_reduce.execution.functions import prepared
+from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.reduce import external_sort, overflow
 from map_reduce.execution.shuffle import disk_list, spill, tables, value_file
 from map_reduce.messages import Failed, MapWork, Skipping, WholeWork
@@ -71,16 +71,16 @@ class RandomGauge:
     def is_over(self):
         return self._draw.random() < self._chance
 
-    def is_filled(self, pickled_bytes):
+    def is_over_after(self, pickled_bytes):
         return self.is_over()
 
-    def is_eased(self):
+    def has_room_again(self):
         return self._draw.random() < 0.5
 
-    def relieved(self):
+    def note_spilled(self):
         pass
 
-    def grown(self):
+    def growth(self):
         return 1 / 32
 
 
@@ -320,7 +320,7 @@ class Refused(Exception):
 def run_tasks(job, records, draw, again=False):
     def run(work, path, local=None):
         map_ = new_map(job.style, KEYS[job.keys], VALUES[job.values])
-        functions = prepared(map_, job.reduce, job.combine, job.sorts, job.sort_values)
+        functions = assemble_functions(map_, job.reduce, job.combine, job.sorts, job.sort_values)
         skipping = Skipping(-1, ()) if job.skips else None
         gauge = RandomGauge(draw)
         ended = attempt(work, functions, path, local, None, job.skips, skipping, gauge)
@@ -349,9 +349,9 @@ def run_tasks(job, records, draw, again=False):
 FORMS = [
     (spill.Spiller, "spill"),
     (external_sort.SortedRuns, "merged"),
-    (overflow.Overflow, "_write_parts"),
-    (disk_list.StoredValues, "view"),
-    (disk_list.Values, "sort_with"),
+    (overflow.PartitionOverflow, "_write_parts"),
+    (disk_list.DiskValuesBuilder, "view"),
+    (disk_list.DiskValues, "sort_with"),
     (value_file.PieceCache, "_release_pins"),
 ]
 COMPILED_FORMS = [

@@ -10,7 +10,7 @@ import pytest
 from execution_runs import attempt, items_split, reduce_work, results_of
 
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.shuffle.key_errors import method_of
+from map_reduce.execution.shuffle.key_errors import find_key_method
 from map_reduce.messages import (
     Failed,
     MapOutput,
@@ -223,4 +223,4 @@ def test_comparisons_in_user_code_are_not_reported_as_key_errors() -> None:
     for raising in (compares, lambda number, item: 1 // 0):
         with pytest.raises(ZeroDivisionError) as raised:
             raising(0, "")
-        assert method_of(raised.value.with_traceback(raised.tb.tb_next)) is None
+        assert find_key_method(raised.value.with_traceback(raised.tb.tb_next)) is None

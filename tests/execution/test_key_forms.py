@@ -17,7 +17,7 @@ from execution_runs import attempt_in_child, in_child, items_split, reduce_work,
 
 from map_reduce.errors import BadKeyError
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.keys import PRIMES, form_of, hashes_of, partitions_of
+from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, canonical_form, hash_keys
 from map_reduce.messages import Failed, MapOutput, MapWork
 from map_reduce.pickling import dumps
 
@@ -26,8 +26,8 @@ PARTITIONS = 1 << 20  # so many that no two hashes share one by chance
 _PARTITIONS_OF = f"""
 import os
 junk = [object() for _ in range(os.getpid() % 1000 * 10)]  # no address as in another process
-from map_reduce.execution.shuffle.keys import hashes_of
-from map_reduce.execution.shuffle.keys import partitions_of
+from map_reduce.execution.shuffle.keys import hash_keys as hashes_of
+from map_reduce.execution.shuffle.keys import assign_partitions as partitions_of
 import enum, dataclasses, datetime, decimal, math, types, typing
 class Colour(enum.Enum):
     RED = None
@@ -139,10 +139,10 @@ NAN = float("nan")
     ],
 )
 def test_equal_keys_have_equal_forms_and_partitions(spellings: list[Any]) -> None:
-    forms = [form_of(key) for key in spellings]
+    forms = [canonical_form(key) for key in spellings]
     assert all(form == forms[0] for form in forms)
     assert len(set(forms)) == 1
-    assert len(set(partitions_of(hashes_of(spellings, False), PARTITIONS))) == 1
+    assert len(set(assign_partitions(hash_keys(spellings, False), PARTITIONS))) == 1
 
 
 @pytest.mark.parametrize(
@@ -158,20 +158,20 @@ def test_equal_keys_have_equal_forms_and_partitions(spellings: list[Any]) -> Non
     ids=str,
 )
 def test_different_keys_have_different_forms(different: list[Any]) -> None:
-    assert len({form_of(key) for key in different}) == len(different)
+    assert len({canonical_form(key) for key in different}) == len(different)
 
 
 def test_a_form_has_the_hash_its_key_would_have() -> None:
     # So that where a None stands deep in a tuple, equal tuples without any are not disturbed.
     for key in ["a", 1, 0.5, ("a", 1), Point(1, 2), (), frozenset({1}), Level.ONE, Caseless("A")]:
-        assert form_of(key) is key
-    assert hash(form_of((None, 1))) == hash((form_of(None), 1))
+        assert canonical_form(key) is key
+    assert hash(canonical_form((None, 1))) == hash((canonical_form(None), 1))
 
 
 def test_objects_that_each_process_has_once_are_keys() -> None:
     rome, oslo = ZoneInfo("Europe/Rome"), ZoneInfo("Europe/Oslo")
-    assert form_of(rome) == form_of(ZoneInfo("Europe/Rome")) != form_of(oslo)
-    assert hash(form_of(rome)) == hash(pickle.dumps(rome))
+    assert canonical_form(rome) == canonical_form(ZoneInfo("Europe/Rome")) != canonical_form(oslo)
+    assert hash(canonical_form(rome)) == hash(pickle.dumps(rome))
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_objects_that_each_process_has_once_are_keys() -> None:
 )
 def test_identity_hashes_are_refused(key: Any) -> None:
     with pytest.raises(BadKeyError, match="default hash"):
-        form_of(key)
+        canonical_form(key)
 
 
 def test_partitions_are_even() -> None:
@@ -198,7 +198,7 @@ def test_partitions_are_even() -> None:
     for partitions in (64, 60, 7):
         for name, keys in families.items():
             counts = [0] * partitions
-            for partition in partitions_of(hashes_of(keys, False), partitions):
+            for partition in assign_partitions(hash_keys(keys, False), partitions):
                 counts[partition] += 1
             mean = len(keys) / partitions
             assert max(counts) < mean + 6 * mean**0.5, (name, partitions)
@@ -320,7 +320,7 @@ def test_keys_that_are_nested_deep(leaf: Any) -> None:
             key = (key, 1)
         return key
 
-    one, other = form_of(nested()), form_of(nested())
+    one, other = canonical_form(nested()), canonical_form(nested())
     assert one == other
     assert hash(one) == hash(other)
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import MapError, with_type_of
-from map_reduce.pickling.exceptions import BYTES_MAX, pickled
+from map_reduce.pickling.exceptions import BYTES_MAX, pickle_exception
 
 
 class OfKeywords(Exception):
@@ -51,7 +51,7 @@ class Holding(Exception):
 
 def brought(error: BaseException) -> Any:
     """As the client raises it."""
-    data = pickled(error)
+    data = pickle_exception(error)
     assert data
     assert len(data) <= BYTES_MAX
     return with_type_of(MapError, "in map", pickle.loads(data))
@@ -114,5 +114,5 @@ def test_causes_arrive() -> None:
 
 
 def test_exceptions_that_end_programs_are_not_sent() -> None:
-    assert pickled(SystemExit(1)) == b""
-    assert pickled(KeyboardInterrupt()) == b""
+    assert pickle_exception(SystemExit(1)) == b""
+    assert pickle_exception(KeyboardInterrupt()) == b""

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.execution.map import mapper
-from map_reduce.execution.profiler import Watch, users_frames
+from map_reduce.execution.profiler import UserTimeSampler, running_user_frames
 from map_reduce.execution.shuffle import partitions
 
 OURS = mapper.__file__
@@ -43,7 +43,7 @@ def frame(*files):
     ],
 )
 def test_user_frames_are_those_that_the_worker_calls(files, expected):
-    assert bool(users_frames(frame(*files))) is expected
+    assert bool(running_user_frames(frame(*files))) is expected
 
 
 def test_real_frames():
@@ -51,20 +51,20 @@ def test_real_frames():
 
     class Key:
         def __hash__(self):
-            seen.append(bool(users_frames(sys._getframe())))
+            seen.append(bool(running_user_frames(sys._getframe())))
             return 1
 
     groups = {Key(): []}
     assert not any(seen), "there is no machinery under this"
     seen.clear()
-    list(partitions.written(groups, 1, plain=True))
+    list(partitions.encode_groups(groups, 1, plain=True))
     assert seen
     assert all(seen)
 
 
 def test_each_sample_counts_the_time_since_the_last():
-    watch = Watch(10.0)
-    watch.look(frame(OURS, USERS), 10.5)
-    watch.look(None, 13.5)
-    watch.look(frame(OURS, USERS), 14.0)
+    watch = UserTimeSampler(10.0)
+    watch.sample(frame(OURS, USERS), 10.5)
+    watch.sample(None, 13.5)
+    watch.sample(frame(OURS, USERS), 14.0)
     assert (watch.watched_s, watch.in_user_code_s) == (4.0, 1.0)

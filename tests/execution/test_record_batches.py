@@ -22,7 +22,7 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batches import batches_of, name_of
+from map_reduce.execution.batches import describe_record, read_batches
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.messages import (
     BlockItems,
@@ -38,7 +38,7 @@ from map_reduce.messages import (
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.pickling import dumps
 from map_reduce.readers import split_reader
-from map_reduce.readers.encoding_detection import look
+from map_reduce.readers.encoding_detection import detect_encoding
 
 REF = BlockRef("b", 0, b"")
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
@@ -62,7 +62,7 @@ def file_split(
 def records(split: Split, block: Path | None = None) -> list[tuple[Any, Any]]:
     found = []
     bytes_in = 0
-    for batch in batches_of(split, block):
+    for batch in read_batches(split, block):
         assert len(batch.keys) == len(batch.values)
         assert batch.bytes_in >= bytes_in
         bytes_in = batch.bytes_in
@@ -106,7 +106,7 @@ def test_lines_are_those_of_the_text(
         assert records(split) == expected
         plain = here / "block"
         data = text.encode(encoding)
-        form, start = look(data, TextFormat(encoding), "/f")  # as the client has done
+        form, start = detect_encoding(data, TextFormat(encoding), "/f")  # as the client has done
         plain.write_bytes(data[start:])
         assert records(BlockText(REF, "/f", start, 0, form), plain) == expected
 
@@ -118,7 +118,7 @@ def test_splits_of_a_file_give_its_lines_with_their_true_numbers(
     data = text.encode()
     ends = [0, *(n + 1 for n, byte in enumerate(data) if byte == 10)]
     bounds = sorted({0, len(data), *(ends[cut % len(ends)] for cut in cuts)})
-    form, _ = look(data, TextFormat(), "/f")
+    form, _ = detect_encoding(data, TextFormat(), "/f")
     with pytest.MonkeyPatch.context() as patch, folder() as here:
         patch.setattr(split_reader, "PIECE_BYTES", piece)
         path = here / "file"
@@ -140,7 +140,7 @@ def test_archives_of_several_members(tmp_path: Path) -> None:
         split = file_split(path, compression=compression)
         assert records(split) == [(0, "a"), (1, "bc")]
         if compression:
-            assert [batch.bytes_in for batch in batches_of(split, None)] == [path.stat().st_size]
+            assert [batch.bytes_in for batch in read_batches(split, None)] == [path.stat().st_size]
 
 
 def test_items(tmp_path: Path) -> None:
@@ -168,8 +168,8 @@ def test_names_of_records(tmp_path: Path) -> None:
         (items_split(["a", "b"], 2), "item 3"),
         (items_split([("w", 1), ("x", 1)], keyed=True), "key 'x'"),
     ):
-        [batch] = batches_of(split, None)
-        assert name_of(split, batch, 1) == name
+        [batch] = read_batches(split, None)
+        assert describe_record(split, batch, 1) == name
 
 
 @pytest.mark.parametrize("piece", [1, 3, 1 << 20])
@@ -283,7 +283,7 @@ def test_a_file_that_changes_while_it_is_read(
     for change in (b"a\nb\nc\n", b"a\n", b"x\ny\n"):
         path.write_bytes(b"a\nb\n")
         os.utime(path, ns=(1, 1))
-        batches = batches_of(file_split(path), None)
+        batches = read_batches(file_split(path), None)
         assert [*next(batches).values] == ["a"]
         path.write_bytes(change)
         with pytest.raises(InputChangedError):
@@ -325,7 +325,7 @@ def test_lines_can_be_read_again_and_by_place_and_errors_after_them_are_placed_r
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 12)
     path = tmp_path / "text"
     path.write_bytes(b"one\ntwo\nsix\n" + b"ten \xff\n")
-    batches = batches_of(file_split(path), None)
+    batches = read_batches(file_split(path), None)
     lines = next(batches).values
     assert [*lines] == [*lines] == lines[:] == ["one", "two", "six"]
     assert (len(lines), lines[1]) == (3, "two")

@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.errors import ReduceError
-from map_reduce.execution.failures import Stopped
-from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.reduce import output
 from map_reduce.execution.reduce.output import INLINE_BYTES_MAX, PART_RECORDS_MAX, ResultWriter
 from map_reduce.execution.shuffle import segments
-from map_reduce.execution.shuffle.serialization import PIECE_BYTES, at_a_time
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, count_that_fits
 from map_reduce.messages import WholeWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.messages.local_files import LocalInput
@@ -71,7 +71,7 @@ def test_a_part_is_bounded_in_bytes_too():
     values = ["x" * 300_000] * 40 + ["y"] * 40
     lengths, first = [], 0
     while first < len(values):
-        count = at_a_time(values, first, PART_RECORDS_MAX)
+        count = count_that_fits(values, first, PART_RECORDS_MAX)
         assert count >= 1
         lengths.append(sum(map(len, values[first : first + count])))
         first += count
@@ -85,7 +85,7 @@ def test_the_result_that_does_not_pickle_is_named_whichever_part_it_is_in(monkey
         writer = ResultWriter(here / "out")
         writer.keys += range(10)
         writer.values += [*range(7), threading.Lock(), 8, 9]
-        with pytest.raises(Stopped) as caught:
+        with pytest.raises(UserCodeFailure) as caught:
             writer.finish()
         writer.close()
     assert caught.value.kind is ReduceError
@@ -107,7 +107,9 @@ def test_an_attempt_with_many_results_writes_them_to_a_file():
 @pytest.mark.parametrize("save_as", ["", "text"])
 @pytest.mark.parametrize("digests", [True, False])
 def test_results_have_a_digest_only_if_it_is_checked(tmp_path, digests, save_as):
-    functions = prepared(lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as)
+    functions = assemble_functions(
+        lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as
+    )
     work = WholeWork(items_split([str(number) * 9_000 for number in range(10)]))
     outcome, path = attempt(work, functions, tmp_path / "out", LocalInput(digests=digests))
     assert outcome.part.ref.digest == (digest_of(path.read_bytes()) if digests else UNCHECKED)

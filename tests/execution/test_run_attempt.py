@@ -23,8 +23,8 @@ from test_record_batches import file_split
 
 from map_reduce.execution.attempt import GC_THRESHOLD
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.reduce.wrappers import position_of
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.reduce.wrappers import key_position
 from map_reduce.execution.shuffle import serialization
 from map_reduce.execution.shuffle.segments import HEADER
 from map_reduce.execution.shuffle.serialization import dump_lists
@@ -42,7 +42,7 @@ def test_the_tracker_names_the_current_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 4)
-    tracker = Tracker()
+    tracker = ProgressTracker()
     seen = []
 
     def map(number: int, line: str) -> Any:
@@ -70,7 +70,7 @@ def test_the_tracker_names_the_current_record(
 def test_slow_keys_are_reported_once_if_many_are_left(
     tmp_path: Path, keys: int, slow: bool
 ) -> None:
-    tracker, told = Tracker(), []
+    tracker, told = ProgressTracker(), []
 
     def reduce(key: int, values: list[int]) -> int:
         soon_s = time.monotonic() + 0.05  # as if the key took that long
@@ -103,7 +103,7 @@ def test_a_careful_attempt_notes_each_record_before_it(tmp_path: Path, careful: 
     def note(phase: str, position: int, where: str, record: str) -> None:
         said.append(f"{phase} {position}, {where}: {record}" if phase else "nothing")
 
-    tracker = Tracker(note)
+    tracker = ProgressTracker(note)
     outcome, path = attempt(work, functions, tmp_path / "o", tracker=tracker, careful=careful)
     assert results_of(outcome, path) == [("a", 1), ("b", 1)]
     done = ["map a", "map b", "reduce a", "reduce b"]
@@ -111,8 +111,8 @@ def test_a_careful_attempt_notes_each_record_before_it(tmp_path: Path, careful: 
     noted = [
         "map 0, item 0: 'a'",
         "map 1, item 1: 'b'",
-        f"reduce {position_of('a')}, key 'a': ",
-        f"reduce {position_of('b')}, key 'b': ",
+        f"reduce {key_position('a')}, key 'a': ",
+        f"reduce {key_position('b')}, key 'b': ",
     ]
     if careful:  # and nothing, while no record or key is worked on
         pairs = [text for both in zip(noted, done, strict=True) for text in both]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
-from map_reduce.execution.functions import adds_up, prepared
+from map_reduce.execution.functions import adds_up, assemble_functions
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import _quantiles
 from map_reduce.execution.shuffle.ranges import RangePartitioner
@@ -92,7 +92,7 @@ def sequential(splits, reduce):
 
 
 def in_job(splits, reduce, bounds, per_task=1):
-    functions = prepared(identity, reduce, None, sorts=True)
+    functions = assemble_functions(identity, reduce, None, sorts=True)
     pickled = dump_lists(bounds)
     pieces = [items_split(split) for split in splits]
     parts = run_job(functions, pieces, len(bounds) + 1, per_task, bounds=pickled)
@@ -128,7 +128,7 @@ def test_keys_without_an_order_between_them_stay_as_they_came(cards, suits, per_
 
 
 def test_one_task_sorts_as_well():
-    functions = prepared(identity, reducers.collect, None, sorts=True)
+    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
     with folder() as here:
         work = WholeWork(items_split([[("b", 1), ("a", 2), ("b", 3)]]))
         outcome, path = attempt(work, functions, here / "out")
@@ -136,14 +136,14 @@ def test_one_task_sorts_as_well():
 
 
 def test_a_range_begins_with_its_bound():
-    stretches = RangePartitioner(["b", "d"]).stretches(["d", "c", "b", "a", "e"])
-    assert stretches == [["a"], ["b", "c"], ["d", "e"]]
-    assert RangePartitioner([]).stretches("ba") == [["a", "b"]]
+    partition_keys = RangePartitioner(["b", "d"]).partition_keys(["d", "c", "b", "a", "e"])
+    assert partition_keys == [["a"], ["b", "c"], ["d", "e"]]
+    assert RangePartitioner([]).partition_keys("ba") == [["a", "b"]]
 
 
 @pytest.mark.parametrize("work", [MapWork, SampleWork, WholeWork])
 def test_keys_that_have_no_order_are_named(work):
-    functions = prepared(identity, reducers.collect, None, sorts=True)
+    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
     split = items_split([[("a", 1)], [(2, 2)]])
     with folder() as here:
         order = WholeWork(split) if work is WholeWork else work(split, 2)
@@ -163,7 +163,7 @@ def test_keys_that_have_no_order_are_named(work):
 
 def test_keys_of_two_map_tasks_that_have_no_order_are_named():
     splits = [items_split([[(key, 1)]]) for key in (("x", "a"), ("x", 2))]
-    functions = prepared(identity, reducers.collect, None, sorts=True)
+    functions = assemble_functions(identity, reducers.collect, None, sorts=True)
     with pytest.raises(AssertionError) as caught:
         run_job(functions, splits, 1)
     said = str(caught.value)
@@ -174,7 +174,7 @@ def test_keys_of_two_map_tasks_that_have_no_order_are_named():
 
 
 def sampled(records, map=identity, ranges=4, reduce=max):
-    functions = prepared(map, reduce, None, sorts=True)
+    functions = assemble_functions(map, reduce, None, sorts=True)
     with folder() as here:
         outcome, _ = attempt(SampleWork((items_split(records),), ranges), functions, here / "out")
     assert isinstance(outcome, Sampled), outcome
@@ -265,7 +265,7 @@ def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
     by = data.draw(st.sampled_from(BY))
     reduce = data.draw(st.sampled_from([lambda k, vs: list(vs), reducers.collect, reducers.first]))
     sorts = data.draw(st.booleans())
-    functions = prepared(identity, reduce, None, sorts, by)
+    functions = assemble_functions(identity, reduce, None, sorts, by)
     parts = run_job(functions, [items_split(split) for split in splits], 1)
     groups = {}
     for key, value in (pair for split in splits for pairs in split for pair in pairs):
@@ -277,7 +277,7 @@ def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
 
 
 def test_values_that_have_no_order_are_named_with_their_key():
-    functions = prepared(identity, reducers.collect, None, False, True)
+    functions = assemble_functions(identity, reducers.collect, None, False, True)
     with pytest.raises(AssertionError) as caught:
         run_job(functions, [items_split([[("k", 1), ("k", "x"), ("j", 2)]])], 1)
     for part in ("ReduceError", "sort_values", "cannot be compared", "they are str and int",
@@ -286,10 +286,10 @@ def test_values_that_have_no_order_are_named_with_their_key():
 
 
 def test_with_sort_values_only_counting_combines():
-    assert adds_up(prepared(identity, reducers.count, None, False, True))
-    assert prepared(identity, reducers.min, None, False, True).combine is None
-    assert prepared(identity, reducers.min, max, False, True).combine is max
-    assert prepared(identity, min, max, False, False).combine is max
+    assert adds_up(assemble_functions(identity, reducers.count, None, False, True))
+    assert assemble_functions(identity, reducers.min, None, False, True).combine is None
+    assert assemble_functions(identity, reducers.min, max, False, True).combine is max
+    assert assemble_functions(identity, min, max, False, False).combine is max
 
 
 def test_invalid_sort_options_are_refused():

@@ -16,18 +16,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_sequential_equivalence import check, inputs, jobs, last, sequential
 
-from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import external_sort
-from map_reduce.execution.reduce.wrappers import position_of
+from map_reduce.execution.reduce.wrappers import key_position
 from map_reduce.execution.shuffle import partitions as partitioned
-from map_reduce.execution.shuffle.disk_list import ListValues
+from map_reduce.execution.shuffle.disk_list import DiskListValues
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.memory import MemoryGauge, Pace, bound_of, memory_of_machine
-from map_reduce.execution.shuffle.runs import Runs
+from map_reduce.execution.shuffle.memory import (
+    BatchSizer,
+    MemoryGauge,
+    memory_of_machine,
+    spill_threshold,
+)
+from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
-from map_reduce.util.machine import machine_is_short
+from map_reduce.util.machine import is_machine_low_on_memory
 from map_reduce.util.native import bytes_of_tables
 
 pytestmark = pytest.mark.long
@@ -47,16 +52,16 @@ class Tight:
         self.looks += 1
         return self.looks % self.every == 0
 
-    def is_filled(self, pickled_bytes: int) -> bool:
+    def is_over_after(self, pickled_bytes: int) -> bool:
         return self.is_over()
 
-    def is_eased(self) -> bool:
+    def has_room_again(self) -> bool:
         return self.looks // self.every % 2 == 0
 
-    def relieved(self) -> None:
+    def note_spilled(self) -> None:
         self.reliefs += 1
 
-    def grown(self) -> float:
+    def growth(self) -> float:
         return 1 / 32  # keeps the pace as it is
 
 
@@ -272,7 +277,7 @@ def test_a_key_with_nearly_all_values_reads_them_from_disk():
     assert {k: v for k, v in found.items() if k != "hot"} == {
         k: (sum(v), len(v), v[-1]) for k, v in expected.items()
     }
-    assert ("hot", ListValues) in kinds
+    assert ("hot", DiskListValues) in kinds
 
 
 class Alike:
@@ -324,7 +329,7 @@ def test_a_key_known_to_be_bad_is_left_out_and_none_of_the_same_hash(gauge):
     assert hash(-1) == hash(-2)
     functions = LoadedFunctions(lists, in_order, None)
     bad = BadRecord("key -2", "", "it ended two processes")
-    skipping = Skipping(5, (Suspect("reduce", position_of(-2), bad, ""),))
+    skipping = Skipping(5, (Suspect("reduce", key_position(-2), bad, ""),))
     with folder() as here:
         work = WholeWork(items_split([[(n, n)] for n in range(-9, 9)]))
         ended = attempt(work, functions, here / "o", skipping=skipping, careful=True, gauge=gauge)
@@ -357,7 +362,7 @@ def test_a_process_that_stays_past_its_bound_spills_no_oftener_than_it_grows():
     for _ in range(100):
         process.taken += 100  # and nothing of it is ever given back
         if gauge.is_over():
-            gauge.relieved()
+            gauge.note_spilled()
             spills += 1
     assert 1 <= spills <= 4
 
@@ -378,7 +383,7 @@ def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     patch_everywhere(monkeypatch, VALUES_MAX=256)
     monkeypatch.setattr(external_sort, "FAN_IN", 64)
     bound, peak, on_disk = 1_500_000, 0, 0
-    add = Runs.add
+    add = RunFile.add
 
     def counted(runs, segments) -> None:
         nonlocal on_disk
@@ -386,7 +391,7 @@ def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
         add(runs, segments)
         on_disk += runs.bytes
 
-    monkeypatch.setattr(Runs, "add", counted)
+    monkeypatch.setattr(RunFile, "add", counted)
     gc.collect()  # what others left, which would else be given back in the middle
     blocks_before, tables_before = sys.getallocatedblocks(), bytes_of_tables()
 
@@ -420,12 +425,12 @@ def test_the_gauge_measures_only_after_enough_data():
     gauge = MemoryGauge(1 << 20, lambda: looks.append(1) or 1000)
     looks.clear()
     for _ in range(100):
-        assert not gauge.is_filled(100)
+        assert not gauge.is_over_after(100)
     assert 5 <= len(looks) <= 15
     looks.clear()
-    pace = Pace(gauge, 64, 64)
+    pace = BatchSizer(gauge, 64, 64)
     for _ in range(100):
-        assert not pace.look(10)
+        assert not pace.advance(10)
     assert len(looks) == 100 * 10 // 70
 
 
@@ -437,7 +442,7 @@ def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
     assert not any(gauge.is_over() for _ in range(100))
     short[0] = True
     assert any(gauge.is_over() for _ in range(100))
-    gauge.relieved()  # and nothing of it is given back
+    gauge.note_spilled()  # and nothing of it is given back
     assert not any(gauge.is_over() for _ in range(100))
     process.taken += 10_001
     assert any(gauge.is_over() for _ in range(100))
@@ -448,33 +453,33 @@ def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, avai
     file = tmp_path / "meminfo"
     file.write_text(f"MemTotal:    10000 kB\nMemFree:  1 kB\nMemAvailable: {available} kB\n")
     monkeypatch.setattr("map_reduce.util.machine.MEMINFO", file)
-    assert machine_is_short() is short
+    assert is_machine_low_on_memory() is short
     file.unlink()
-    assert not machine_is_short()
+    assert not is_machine_low_on_memory()
 
 
 def test_the_batch_size_follows_the_growth_of_memory():
     process = Process()
-    pace = Pace(MemoryGauge(64_000, process), 10, 100)
+    pace = BatchSizer(MemoryGauge(64_000, process), 10, 100)
     for _ in range(5):
-        assert not pace.look(pace.now)
-    assert pace.now == 100
+        assert not pace.advance(pace.size)
+    assert pace.size == 100
     process.taken += 20_000
-    pace.look(pace.now)
-    assert pace.now == 25
+    pace.advance(pace.size)
+    assert pace.size == 25
     process.taken += 2_000  # neither little nor much
-    pace.look(pace.now)
-    assert pace.now == 25
+    pace.advance(pace.size)
+    assert pace.size == 25
     for _ in range(9):
         process.taken += 20_000
-        over = pace.look(pace.now)
-    assert (pace.now, over) == (1, True)
+        over = pace.advance(pace.size)
+    assert (pace.size, over) == (1, True)
 
 
 def test_the_default_bound_is_a_share_of_the_machine():
-    assert bound_of(256, slots=7) == 128 << 20
-    assert 4 * bound_of(0, slots=4) == pytest.approx(bound_of(0, slots=1), rel=1e-6)
-    assert bound_of(0, slots=1) <= memory_of_machine() / 2
+    assert spill_threshold(256, slots=7) == 128 << 20
+    assert 4 * spill_threshold(0, slots=4) == pytest.approx(spill_threshold(0, slots=1), rel=1e-6)
+    assert spill_threshold(0, slots=1) <= memory_of_machine() / 2
 
 
 def test_the_memory_of_this_process_is_measured():
@@ -486,13 +491,15 @@ def test_the_memory_of_this_process_is_measured():
 
 def test_the_values_of_one_key_are_in_segments_as_large_as_any(monkeypatch):
     monkeypatch.setattr(partitioned, "VALUES_MAX", 1000)
-    made = [values for _, _, values in partitioned.written({"key": [0] * 4500}, 2, plain=True)]
+    made = [
+        values for _, _, values in partitioned.encode_groups({"key": [0] * 4500}, 2, plain=True)
+    ]
     assert made == [1000, 1000, 1000, 1000, 500]
     grouped = {number: [0] * 30 for number in range(100)}
-    made = [values for _, _, values in partitioned.written(grouped, 1, plain=True)]
+    made = [values for _, _, values in partitioned.encode_groups(grouped, 1, plain=True)]
     assert made == [990, 990, 990, 30]
     long_keys = {"k" * 100_000 + str(number): [number] for number in range(200)}
-    made = [values for _, _, values in partitioned.written(long_keys, 1, plain=True)]
+    made = [values for _, _, values in partitioned.encode_groups(long_keys, 1, plain=True)]
     assert sum(made) == 200
     assert 30 <= max(made) <= 45
 
@@ -510,7 +517,7 @@ def test_the_values_of_one_key_are_in_segments_as_large_as_any(monkeypatch):
 def test_sorted_results_stay_sorted_if_memory_is_short(
     splits: list[Any], bounds: list[int], every: int
 ) -> None:
-    functions = prepared(lists, lambda key, values: list(values), None, sorts=True)
+    functions = assemble_functions(lists, lambda key, values: list(values), None, sorts=True)
     pickled = dump_lists(sorted(bounds))
     got = run(functions, splits, len(bounds) + 1, Tight(every), bounds=pickled)
     groups: dict[int, list[int]] = {}
@@ -524,7 +531,7 @@ def test_sorted_results_stay_sorted_if_memory_is_short(
 def test_keys_in_order_with_values_on_disk_among_them() -> None:
     """The largest share is in the middle, and goes to disk first; the others follow as ranges."""
     pairs = [(key, n) for n in range(40) for key in (5, 5, 5, n % 10)]
-    functions = prepared(lists, lambda key, values: list(values), None, sorts=True)
+    functions = assemble_functions(lists, lambda key, values: list(values), None, sorts=True)
     gauge = Tight(2)
     got = run(functions, [[pairs[:80]], [pairs[80:]]], 1, gauge)
     assert gauge.reliefs > 5

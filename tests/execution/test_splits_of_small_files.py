@@ -21,9 +21,9 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batches import batches_of, name_of
-from map_reduce.execution.functions import LoadedFunctions, prepared
-from map_reduce.execution.progress import Tracker
+from map_reduce.execution.batches import describe_record, read_batches
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages import (
     BadRecord,
     Failed,
@@ -33,7 +33,7 @@ from map_reduce.messages import (
     Skipping,
     Suspect,
     WholeWork,
-    size_bytes_of,
+    get_split_bytes,
 )
 from map_reduce.readers import split_reader
 
@@ -71,14 +71,14 @@ def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
         packed = [PACKERS[compression](text.encode(encoding)) for text in contents]
         paths = written(here, *packed)
         split = split_of(paths, encoding=encoding, compression=compression)
-        found = list(batches_of(split, None, keep_bad=keep_bad))
+        found = list(read_batches(split, None, keep_bad=keep_bad))
         expected = [
             (f"line {number} of {path}", number, line)
             for path, text in zip(paths, contents, strict=True)
             for number, line in enumerate(lines_of(text))
         ]
         assert [
-            (name_of(split, batch, at), batch.keys[at], value)
+            (describe_record(split, batch, at), batch.keys[at], value)
             for batch in found
             for at, value in enumerate(batch.values)
         ] == expected
@@ -86,7 +86,7 @@ def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
         assert positions == list(range(len(expected)))
         reached = [batch.bytes_in for batch in found]
         assert reached == sorted(reached)
-        assert not reached or reached[-1] <= size_bytes_of(split) == sum(map(len, packed))
+        assert not reached or reached[-1] <= get_split_bytes(split) == sum(map(len, packed))
 
 
 def gone(path: Path) -> None:
@@ -97,7 +97,7 @@ def rewritten(path: Path) -> None:
     os.utime(path, ns=(0, 1))
 
 
-def grown(path: Path) -> None:
+def growth(path: Path) -> None:
     path.write_bytes(path.read_bytes() + b"more\n")
 
 
@@ -116,7 +116,7 @@ def replaced(path: Path) -> None:
             InputChangedError,
             "{} has changed since the job was submitted: its content was changed",
         ),
-        (grown, InputChangedError, "{} has changed since the job was submitted: it had"),
+        (growth, InputChangedError, "{} has changed since the job was submitted: it had"),
         (replaced, InputUnreadableError, "{} is not a regular file"),
     ],
 )
@@ -136,10 +136,10 @@ def test_each_file_is_checked_and_named(
 
 
 def test_a_file_that_changes_while_it_is_read(three: list[Path]) -> None:
-    batches = batches_of(split_of(three), None)
+    batches = read_batches(split_of(three), None)
     assert [*next(batches).values] == ["one", "two"]
     assert [*next(batches).values] == ["three", "four"]
-    grown(three[1])
+    growth(three[1])
     with pytest.raises(InputChangedError, match=r"b\.txt has changed"):
         list(batches)
 
@@ -189,7 +189,7 @@ def test_a_bad_record_is_named_by_its_file_and_line(
 ) -> None:
     functions = LoadedFunctions(map, lambda key, values: sum(values), combine)
     noted: list[tuple[str, int, str, str]] = []
-    tracker = Tracker(lambda *note: noted.append(note))
+    tracker = ProgressTracker(lambda *note: noted.append(note))
     skipping = ANY if skips else None
     work = MapWork(split_of(three), 2)
     outcome, _ = attempt(work, functions, tmp_path / "o", None, tracker, careful, skipping)
@@ -224,7 +224,7 @@ def test_a_file_that_is_mapped_a_few_lines_at_a_time(tmp_path: Path, at: int) ->
 
 def test_the_current_line_is_known_at_any_time(three: list[Path], tmp_path: Path) -> None:
     seen = []
-    tracker = Tracker()
+    tracker = ProgressTracker()
 
     def look(number: int, line: str) -> Any:
         seen.append((tracker.current, tracker.records))
@@ -266,7 +266,7 @@ def test_lines_that_cannot_be_decoded_are_left_out_of_their_files(tmp_path: Path
         (f"line 2 of {paths[2]}", r"b'\xfd'"),
     ]
     assert outcome.counts.records_in == 6
-    assert outcome.counts.bytes_in == size_bytes_of(split_of(paths))
+    assert outcome.counts.bytes_in == get_split_bytes(split_of(paths))
 
 
 def test_keys_that_have_no_order_are_traced_to_their_files(
@@ -275,7 +275,7 @@ def test_keys_that_have_no_order_are_traced_to_their_files(
     def mixed(number: int, line: str) -> Any:
         return [(number if line == "seven" else line, 1)]
 
-    functions = prepared(mixed, reducers.collect, None, sorts=True)
+    functions = assemble_functions(mixed, reducers.collect, None, sorts=True)
     outcome, _ = attempt(MapWork(split_of(three), 2), functions, tmp_path / "o")
     assert isinstance(outcome, Failed)
     assert outcome.failure.kind == "BadKeyError"

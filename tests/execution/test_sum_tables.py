@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
-from map_reduce.execution.functions import prepared
+from map_reduce.execution.functions import assemble_functions
 from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
 from map_reduce.util.native import compiled
@@ -71,7 +71,7 @@ splits_drawn = st.lists(st.lists(st.lists(pairs, max_size=25), max_size=4), min_
 def test_results_are_the_same_in_the_same_order(
     is_large, splits, partitions, map_, reduce, combines, per_task
 ):
-    functions = prepared(map_, reduce, total if combines and reduce is total else None)
+    functions = assemble_functions(map_, reduce, total if combines and reduce is total else None)
     given_ = functions, [items_split(split) for split in splits], partitions, per_task
     with pytest.MonkeyPatch.context() as patch:
         if is_large:

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from map_reduce.counters import PlainSum
 from map_reduce.execution.functions import LoadedFunctions, adds_up
-from map_reduce.execution.progress import Tracker
+from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.reduce.output import ResultWriter
-from map_reduce.execution.reduce.reducer import ReduceTask
-from map_reduce.execution.shuffle.memory import Unbounded
-from map_reduce.execution.shuffle.runs import decoded_whole
-from map_reduce.execution.shuffle.segments import as_sums, encoded, header_of
+from map_reduce.execution.reduce.reducer import ReducePhase
+from map_reduce.execution.shuffle.memory import UnboundedGauge
+from map_reduce.execution.shuffle.runs import decode_own_segment
+from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums, read_header
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
-from map_reduce.shipping.functions import recognised
+from map_reduce.shipping.functions import recognise_sum
 
 pytestmark = pytest.mark.usefixtures("with_compiled_part")
 
@@ -101,12 +101,12 @@ offset = 1
     ],
 )
 def test_functions_that_sum_their_values_are_recognised(function, expected):
-    described = recognised(function)
+    described = recognise_sum(function)
     assert isinstance(described, PlainSum) is expected
     assert (described.function if expected else described) is function
     assert adds_up(LoadedFunctions(identity, described, None)) is expected
     assert adds_up(LoadedFunctions(identity, max, described)) is expected
-    assert adds_up(LoadedFunctions(identity, recognised(total), max)) is False
+    assert adds_up(LoadedFunctions(identity, recognise_sum(total), max)) is False
 
 
 class Level(enum.IntEnum):
@@ -190,7 +190,7 @@ def mapped(here, splits, again=False, combine=None):
         work = MapWork(items_split(split), 1, again=again)
         outcome, path = attempt(work, functions, here / f"m{at}")
         ints = all(type(value) is int for pairs in split for _, value in pairs)
-        header = header_of(path.read_bytes(), "an output")
+        header = read_header(path.read_bytes(), "an output")
         assert header.added == (not again and combine is None and ints)
         outputs.append((path, outcome.sizes))
     work, local = reduce_work(outputs, 0, 1)
@@ -297,16 +297,16 @@ class Short:
         self.looks_left -= 1
         return self.looks_left < 0
 
-    def is_filled(self, pickled_bytes):
+    def is_over_after(self, pickled_bytes):
         return self.is_over()
 
-    def is_eased(self):
+    def has_room_again(self):
         return False
 
-    def relieved(self):
+    def note_spilled(self):
         pass
 
-    def grown(self):
+    def growth(self):
         return 0.0
 
 
@@ -320,9 +320,9 @@ def reduced(segments, gauge=None, sorts=False, added=False, combine=total):
 
     with folder() as here, closing(ResultWriter(here / "results")) as results:
         functions = LoadedFunctions(identity, PlainSum(reduce), combine, sorts)
-        side = ReduceTask(functions, Tracker(), results, gauge or Unbounded(), here)
-        made = (encoded(0, *map(list, segment)) for segment in segments)
-        side.add(map(decoded_whole, map(as_sums, made) if added else made))
+        side = ReducePhase(functions, ProgressTracker(), results, gauge or UnboundedGauge(), here)
+        made = (encode_segment(0, *map(list, segment)) for segment in segments)
+        side.add(map(decode_own_segment, map(mark_as_sums, made) if added else made))
         assert side.values_in == sum(len(values) for _, _, values in segments)
         part = results.finish()
         assert side.keys == part.records
@@ -374,14 +374,14 @@ def values_and_total(key, values):
 
 def test_reduce_gets_one_sum_if_only_the_combiner_adds():
     splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
-    got = run_job(splits, identity, values_and_total, recognised(total), 2)
+    got = run_job(splits, identity, values_and_total, recognise_sum(total), 2)
     assert got == {"a": (1, 10), "b": (1, 6), "c": (1, 5)}
 
 
 @pytest.mark.parametrize("odd", [0.5, 1 << 70, Fraction(1, 3)])
 def test_reduce_gets_all_sums_if_one_is_not_a_small_int(odd):
     splits = [[[("a", 1), ("b", 2)]], [[("a", 3)]], [[("a", odd), ("c", 5)]], [[("a", 6)]]]
-    got = run_job(splits, identity, values_and_total, recognised(total), 1)
+    got = run_job(splits, identity, values_and_total, recognise_sum(total), 1)
     assert {key: added for key, (_, added) in got.items()} == {"a": 4 + odd + 6, "b": 2, "c": 5}
 
 

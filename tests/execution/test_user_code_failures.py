@@ -22,7 +22,7 @@ from execution_runs import (
 from test_record_batches import file_split
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.error_text import RECORD_CHARACTERS_MAX, said, shown
+from map_reduce.execution.error_text import RECORD_CHARACTERS_MAX, format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions, load_functions
 from map_reduce.messages import Checked, CheckWork, Failed, MapWork, TextFormat, WholeWork
 from map_reduce.pickling import dumps
@@ -358,12 +358,12 @@ def test_text_that_is_not_unicode_can_be_sent() -> None:
 
 
 def test_long_records_are_shortened() -> None:
-    assert shown("x" * 10_000) == repr("x" * RECORD_CHARACTERS_MAX) + "…"
-    assert shown("short") == "'short'"
-    assert len(shown(list(range(10**6)))) <= RECORD_CHARACTERS_MAX
-    assert len(shown({"k": ["x" * 1000] * 1000})) <= RECORD_CHARACTERS_MAX
-    assert "Broken" in shown(Broken())
-    assert said(ValueError()) == "ValueError"
+    assert format_value("x" * 10_000) == repr("x" * RECORD_CHARACTERS_MAX) + "…"
+    assert format_value("short") == "'short'"
+    assert len(format_value(list(range(10**6)))) <= RECORD_CHARACTERS_MAX
+    assert len(format_value({"k": ["x" * 1000] * 1000})) <= RECORD_CHARACTERS_MAX
+    assert "Broken" in format_value(Broken())
+    assert format_error(ValueError()) == "ValueError"
 
 
 def test_functions_are_loaded() -> None:

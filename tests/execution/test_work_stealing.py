@@ -18,10 +18,10 @@ from test_spilling import Tight
 
 from map_reduce import counter, reducers
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map import mapper
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.work_stealing import REST_S_MIN, Extent, Remainder
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.work_stealing import REST_S_MIN, RecordWindow, RemainingRecords
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, Rest, Skipping, Split, WholeWork
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader
@@ -34,7 +34,7 @@ class Giving:
     """A map function that has records given back while it is at some of them."""
 
     def __init__(self, function: Callable[[Any, Any], Any], at: set[int]) -> None:
-        self.tracker = Tracker()
+        self.tracker = ProgressTracker()
         self.seen: list[Any] = []
         self._function = function
         self._at = at
@@ -42,7 +42,7 @@ class Giving:
     def __call__(self, key: Any, value: Any) -> Any:
         self.seen.append(key)
         if len(self.seen) in self._at:
-            self.tracker.extent.give_back(time.monotonic() + LATER_S)
+            self.tracker.window.give_back(time.monotonic() + LATER_S)
         return self._function(key, value)
 
 
@@ -130,7 +130,7 @@ KINDS = {
 def test_records_given_back_are_mapped_by_others_once(
     kind: str, items: list[int], at: set[int]
 ) -> None:
-    functions = prepared(*KINDS[kind])
+    functions = assemble_functions(*KINDS[kind])
     split = items_split(items)
     [expected] = run_job(functions, [split], 1)
     results, outcomes = parted(functions, split, 1, at)
@@ -195,11 +195,11 @@ def test_a_whole_job_that_leaves_records_to_others_is_a_map_task(tmp_path: Path)
 
 
 def test_records_are_given_back_once(tmp_path: Path) -> None:
-    tracker = Tracker()
+    tracker = ProgressTracker()
     rests: list[Rest | None] = []
 
     def map(key: int, value: int) -> Any:
-        rests.extend(tracker.extent.give_back(time.monotonic() + LATER_S) for _ in range(3))
+        rests.extend(tracker.window.give_back(time.monotonic() + LATER_S) for _ in range(3))
         return [(key, value)]
 
     work = MapWork(items_split([1, 2, 3]), 1, patience_s=0.0)
@@ -238,11 +238,11 @@ def test_a_failure_names_the_right_record_after_others_were_given_back() -> None
 
 
 def test_reducing_gives_nothing_back(tmp_path: Path) -> None:
-    tracker = Tracker()
+    tracker = ProgressTracker()
     given_back: list[Rest | None] = []
 
     def reduce(key: Any, values: Any) -> Any:
-        given_back.append(tracker.extent.give_back(time.monotonic() + LATER_S))
+        given_back.append(tracker.window.give_back(time.monotonic() + LATER_S))
 
     functions = LoadedFunctions(listed, reduce, None)
     work = WholeWork(items_split([1, 2, 3]), patience_s=0.0)
@@ -256,9 +256,9 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
     """One maps, the other takes back the rest at any moment."""
     items = [*range(3000)]
     split = items_split(items)
-    functions = prepared(*KINDS[kind])
+    functions = assemble_functions(*KINDS[kind])
     for turn in range(12):
-        tracker = Tracker()
+        tracker = ProgressTracker()
         begun = threading.Event()
         rests: list[Rest] = []
 
@@ -267,14 +267,14 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
             return KINDS[kind][0](key, value)
 
         def take_back(
-            tracker: Tracker = tracker,
+            tracker: ProgressTracker = tracker,
             turn: int = turn,
             begun: threading.Event = begun,
             rests: list[Rest] = rests,
         ) -> None:
             begun.wait(10)
             threading.Event().wait(turn * 2e-4)
-            rest = tracker.extent.give_back(time.monotonic() + LATER_S)
+            rest = tracker.window.give_back(time.monotonic() + LATER_S)
             rests.extend([] if rest is None else [rest])
 
         thread = threading.Thread(target=take_back)
@@ -296,13 +296,13 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
 
 def test_light_records_are_kept() -> None:
     assert REST_S_MIN > 0
-    tracker = Tracker()
+    tracker = ProgressTracker()
     functions = LoadedFunctions(lambda key, value: [(key, value)], as_list, None)
     given_back: list[Rest | None] = []
 
     def map(key: int, value: int) -> Any:
         if key % 1000 == 999:
-            given_back.append(tracker.extent.give_back(time.monotonic()))
+            given_back.append(tracker.window.give_back(time.monotonic()))
         return [(value, 1)]
 
     with folder() as here:
@@ -314,7 +314,7 @@ def test_light_records_are_kept() -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
     """Also where the quickest way turns out not to be possible."""
-    functions = prepared(*KINDS[kind])
+    functions = assemble_functions(*KINDS[kind])
     seen = []
 
     def map(key: int, value: int) -> Any:
@@ -323,7 +323,7 @@ def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
         threading.Event().wait(0.002)
         return KINDS[kind][0](key, value)
 
-    slow = prepared(map, *KINDS[kind][1:])
+    slow = assemble_functions(map, *KINDS[kind][1:])
     split = items_split([*range(70)])  # more than the first stretch
     with folder() as here:
         outcome, path = attempt(MapWork(split, 1), slow, here / "o")
@@ -351,19 +351,19 @@ def test_light_records_that_give_a_float_late_are_mapped_again() -> None:
 
 def test_nothing_is_given_back_while_more_is_read() -> None:
     """Others would have to read it, too, from the beginning."""
-    extent = Extent(patience_s=0.0, size_bytes=100)
+    window = RecordWindow(patience_s=0.0, size_bytes=100)
     while_reading: list[Rest | None] = []
 
     def read() -> Iterator[Batch]:
         for number in range(5):
-            while_reading.append(extent.give_back(time.monotonic() + LATER_S))
+            while_reading.append(window.give_back(time.monotonic() + LATER_S))
             yield Batch(range(2), range(2), [1, 2], 10 * (number + 1))
 
-    for part in extent.parts(read()):
+    for part in window.parts(read()):
         values = iter(part.batch.values)
-        assert extent.enter(part, Remainder(values))
+        assert window.enter(part, RemainingRecords(values))
         assert [*values] == [1, 2]
-        extent.leave()
+        window.leave()
     assert while_reading == [None] * 5
 
 
@@ -371,27 +371,27 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
     monkeypatch.setattr(mapper, "CHUNK_PAIRS_AT_FIRST", 2)
-    tracker, while_writing = Tracker(), []
+    tracker, while_writing = ProgressTracker(), []
 
     class Writing(Tight):
-        def relieved(self):
-            while_writing.append(tracker.extent.give_back(time.monotonic() + LATER_S))
+        def note_spilled(self):
+            while_writing.append(tracker.window.give_back(time.monotonic() + LATER_S))
 
     work = MapWork(items_split([*range(300)]), 1, patience_s=0.0)
     how = {"careful": True, "skipping": Skipping(-1)} if careful else {}
-    functions = prepared(*KINDS[kind])
+    functions = assemble_functions(*KINDS[kind])
     attempt(work, functions, tmp_path / "o", tracker=tracker, gauge=Writing(1), **how)
     assert set(while_writing) == {None}
 
 
 def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:
-    extent = Extent(patience_s=0.0, size_bytes=100)
-    (part,) = extent.parts(iter([Batch(range(2), range(2), [1, 2], 100)]))
+    window = RecordWindow(patience_s=0.0, size_bytes=100)
+    (part,) = window.parts(iter([Batch(range(2), range(2), [1, 2], 100)]))
     values = iter(part.batch.values)
-    assert extent.enter(part, Remainder(values))
+    assert window.enter(part, RemainingRecords(values))
     assert next(values) == 1
-    with extent.paused():
-        assert extent.give_back(time.monotonic() + LATER_S) is None
-    rest = extent.give_back(time.monotonic() + LATER_S)
+    with window.paused():
+        assert window.give_back(time.monotonic() + LATER_S) is None
+    rest = window.give_back(time.monotonic() + LATER_S)
     assert rest is not None
     assert rest.first == 1

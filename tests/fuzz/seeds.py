@@ -26,7 +26,7 @@ from map_reduce.records.journal_format import encode_start as encode_journal_sta
 from map_reduce.records.paxos import Held
 from map_reduce.transport import wire
 from map_reduce.transport.handshake import BulkPlane
-from map_reduce.workers.frames import Ended, Ready, Report, framed
+from map_reduce.workers.frames import Ended, Ready, Report, encode_frame
 
 CORPUS = Path(__file__).parent / "corpus"
 
@@ -79,7 +79,7 @@ def seeds_of(target: str) -> list[bytes]:
         ],
         "certificate_names": [named.encode(), named.replace("node", "client").encode()],
         "certificate": [],
-        "worker": [framed(one) for one in (Ready(), sample(Report), sample(Ended))],
+        "worker": [encode_frame(one) for one in (Ready(), sample(Report), sample(Ended))],
     }
     return made[target] + [path.read_bytes() for path in sorted((CORPUS / target).glob("*"))]
 

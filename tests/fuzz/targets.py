@@ -18,7 +18,7 @@ import msgspec
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
-from map_reduce.jobs.master.specification import specification_in
+from map_reduce.jobs.master.specification import decode_specification
 from map_reduce.messages import BlockRef, Message, No, Replica
 from map_reduce.messages.identifiers import Address, digest_of
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord
@@ -27,13 +27,13 @@ from map_reduce.records.paxos import Acceptor, Reply
 from map_reduce.server.discovery import decode_cluster_file
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.compression import Packer
-from map_reduce.transport.credentials import caller_of
+from map_reduce.transport.compression import FrameCompressor
+from map_reduce.transport.credentials import identify_caller
 from map_reduce.transport.frame_body import read_call, read_greeting, read_result
-from map_reduce.transport.handshake import BulkPlane, Rejected, _check_hello
-from map_reduce.transport.roles import THIS_PROCESS, Caller, Role, refusal
+from map_reduce.transport.handshake import BulkPlane, CallerRejected, _check_hello
+from map_reduce.transport.roles import THIS_PROCESS, Caller, Role, explain_denial
 from map_reduce.transport.wire import answer
-from map_reduce.workers.frames import daemon_side
+from map_reduce.workers.frames import node_frame_reader
 
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())
 NODE = Caller(Role.NODE, "n1", frozenset({"127.0.0.1"}))
@@ -50,7 +50,7 @@ def request(data: bytes) -> None:
     assert wire.encode_request(wire.decode_request(again)) == again
     body = decoded.body
     for caller in (CLIENT, NODE, THIS_PROCESS):
-        reason = refusal(caller, decoded)
+        reason = explain_denial(caller, decoded)
         assert reason is None or isinstance(reason, str)
     if isinstance(body, GetRecord | PrepareRecord | AcceptRecord):
         acceptor = Acceptor(Replica(Address("127.0.0.1", 1), body.identity))
@@ -85,11 +85,11 @@ def reply(data: bytes) -> None:
 def specification(data: bytes) -> None:
     """A job's specification, which a client stores and a node reads."""
     try:
-        spec = specification_in(data)
+        spec = decode_specification(data)
     except ProtocolError:
         return
     encoded = msgspec.msgpack.encode(spec)
-    assert msgspec.msgpack.encode(specification_in(encoded)) == encoded
+    assert msgspec.msgpack.encode(decode_specification(encoded)) == encoded
 
 
 def serializer(data: bytes) -> None:
@@ -111,14 +111,14 @@ class PairChannel(Channel):
 def channel(data: bytes) -> None:
     """Frames over a socket, until the first that is refused; and where they may be deflated."""
     _frames(data, None)
-    _frames(data, Packer(None))
+    _frames(data, FrameCompressor(None))
 
 
-def _frames(data: bytes, packer: Packer | None) -> None:
+def _frames(data: bytes, compressor: FrameCompressor | None) -> None:
     ours, theirs = socket.socketpair()
     end = PairChannel(ours)
-    if packer is not None:
-        end.pack_by(packer)
+    if compressor is not None:
+        end.enable_compression(compressor)
     with ours, theirs:
         theirs.sendall(data[: 1 << 16])
         theirs.shutdown(socket.SHUT_WR)
@@ -141,7 +141,7 @@ def greeting(data: bytes) -> None:
         assert BulkPlane.parse(str(plane)) == plane
     try:
         nonce = _check_hello(text, "control", words_max=3)
-    except Rejected:
+    except CallerRejected:
         return
     assert text.startswith("map-reduce/4 control")
     assert " " not in nonce
@@ -194,7 +194,7 @@ def certificate_names(data: bytes) -> None:
     parts = data.decode("utf-8", "replace").split("\n")
     kinds = ("DNS", "IP Address", "URI", "email", "DirName")
     names = tuple((kinds[len(part) % 5], part) for part in parts[1:])
-    caller = caller_of({"subject": ((("commonName", parts[0]),),), "subjectAltName": names})
+    caller = identify_caller({"subject": ((("commonName", parts[0]),),), "subjectAltName": names})
     if caller is not None:
         assert sum(name.startswith("urn:map-reduce:role:") for _, name in names) == 1
         assert caller.hosts is not None
@@ -211,12 +211,12 @@ def certificate(data: bytes) -> None:
     except (ssl.SSLError, ValueError):
         return
     for one in read:
-        caller_of(one)
+        identify_caller(one)
 
 
 def worker(data: bytes) -> None:
     """What a worker process, which runs user code, says to its node."""
-    reader = daemon_side()
+    reader = node_frame_reader()
     reader._buffer += data
     try:
         for message in reader.messages():

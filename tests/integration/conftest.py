@@ -9,14 +9,14 @@ from memory_ring import MemoryRing
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.server.configs import ClusterConfig
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.session.local_cluster import LocalCluster
 
 RING_SIZES = (1, 2, 3, 4, 5)
 
 
 @pytest.fixture(scope="session")
-def ring_of() -> Iterator[Callable[[int], Access]]:
+def ring_of() -> Iterator[Callable[[int], Session]]:
     """``ring_of(n)``: access to a ring of n nodes, for n in RING_SIZES."""
     rings: dict[int, MemoryRing] = {}
     try:

@@ -23,7 +23,7 @@ from map_reduce.client.cluster.status import cluster_status
 from map_reduce.client.cluster.stop import stop_cluster
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.submission import Submitted
+from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, Unreachable
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob
 from map_reduce.messages.identifiers import Address
@@ -213,6 +213,6 @@ def test_no_master_begins_a_job_that_no_client_of_ours_submits(
         spec = msgspec.structs.replace(sample(JobSpec), **right | wrong)
         ref = access.blocks.put(birth.name, msgspec.msgpack.encode(spec))
         access.peers.request(node.address, SubmitJob(birth.name, ref), Done)
-        handle = JobHandle(access, Submitted(birth.name, None), "x", show_progress=False)
+        handle = JobHandle(access, SubmittedJob(birth.name, None), "x", show_progress=False)
         with pytest.raises(JobLostError, match=why):
             handle.result(WAIT_S)

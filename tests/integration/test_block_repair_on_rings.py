@@ -321,7 +321,7 @@ def test_a_full_node_serves_what_it_has_and_takes_part_again_by_itself(ring_with
     assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
     room._measure = measure
     for node in ring.nodes:  # rather than in a minute, when they look in any case
-        node.repair._keeper._schedule.soon(node._clock.now_s())
+        node.repair._planner._schedule.soon(node._clock.now_s())
     ring.await_health([*before, late])
 
 

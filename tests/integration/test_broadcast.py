@@ -81,7 +81,7 @@ def test_workers_make_no_dict_to_look_plain_results_up(server, name):
 def test_the_script_makes_no_dict_of_plain_results(server, name, monkeypatch):
     job = job_with(server, RESULTS[name])
     with monkeypatch.context() as patch:
-        patch.delattr(results, "dict_in")
+        patch.delattr(results, "read_result_dict")
         broadcast = job.broadcast(WAIT_S)
         assert repr(broadcast) == f"<Broadcast of job {job.id}: {len(RESULTS[name]):,} results>"
         later = server.startup([0], lambda *_: [("length", len(broadcast))], reducers.sum)

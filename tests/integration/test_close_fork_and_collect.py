@@ -14,13 +14,13 @@ from memory_ring import MemoryRing
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable
 from map_reduce.job import Job
 from map_reduce.jobs.master.master import JobMaster
-from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 
@@ -51,9 +51,9 @@ def test_a_job_ends_with_its_node():
 
 def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(monkeypatch):
     # The rounds of the master and of the job's watcher would also end them, but later.
-    has_told, tell = threading.Event(), JobMaster.tell_of_end
-    monkeypatch.setattr(Masters, "tell_of_ends", lambda masters: None)
-    monkeypatch.setattr(JobMaster, "tell_of_end", lambda master: (tell(master), has_told.set()))
+    has_told, tell = threading.Event(), JobMaster.announce_end
+    monkeypatch.setattr(MasterRegistry, "announce_ends", lambda masters: None)
+    monkeypatch.setattr(JobMaster, "announce_end", lambda master: (tell(master), has_told.set()))
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup([0], lambda *_: [(os.getpid(), 0)], lambda *_: "x" * 100_000)
         worker, _ = next(job.stream(WAIT_S))
@@ -112,7 +112,7 @@ def test_jobs_stay_with_their_master_when_a_node_joins():
         jobs = []
         for number in range(6):
             job = Job(words, total)
-            submitted = submit(ring.access, job, read_inputs([f"text {number}"] * 50), 2)
+            submitted = submit(ring.access, job, describe_inputs([f"text {number}"] * 50), 2)
             jobs.append(JobHandle(ring.access, submitted, "job", show_progress=False))
         ring.add()
         for number, job in enumerate(jobs):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from map_reduce.client.dashboard.sources import ClusterShown
+from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError, UserCodeError
 
@@ -17,12 +17,12 @@ def inverse(number: int, item: int) -> list[tuple[int, float]]:
     return [(item % 7, 1 / item)]
 
 
-def told(shown: ClusterShown, question: str) -> Any:
+def told(shown: ClusterSource, question: str) -> Any:
     return json.loads(json.dumps(shown.answer(question), allow_nan=False))
 
 
 def test_a_ring_in_order(ring_of: Any) -> None:
-    shown = ClusterShown(ring_of(3), "here")
+    shown = ClusterSource(ring_of(3), "here")
     ring = told(shown, "ring")
     assert ring["whole"], ring["flaws"]
     assert sum(node["share"] for node in ring["nodes"]) == pytest.approx(1.0)
@@ -30,7 +30,7 @@ def test_a_ring_in_order(ring_of: Any) -> None:
 
 
 def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None:
-    shown = ClusterShown(server._access, "here", lambda job_id: f"run {job_id[:4]}")
+    shown = ClusterSource(server._access, "here", lambda job_id: f"run {job_id[:4]}")
     job = server.startup(range(1, 5000), inverse, lambda key, values: sum(values), name="<b>")
     job.wait()
     done = told(shown, f"job/{job.id}")
@@ -56,17 +56,17 @@ def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None
 
 def test_a_job_that_nobody_knows(server: ServerInterface) -> None:
     with pytest.raises(JobLostError):
-        ClusterShown(server._access, "").answer(f"job/{'0' * 64}")
+        ClusterSource(server._access, "").answer(f"job/{'0' * 64}")
 
 
 @pytest.mark.parametrize("question", ["", "job/", "job/../ring", "ring/1", f"job/{'g' * 64}"])
 def test_there_are_no_other_questions(server: ServerInterface, question: str) -> None:
     with pytest.raises(KeyError):
-        ClusterShown(server._access, "").answer(question)
+        ClusterSource(server._access, "").answer(question)
 
 
 def test_a_job_whose_results_are_gone_is_remembered(server: ServerInterface) -> None:
-    shown = ClusterShown(server._access, "here")
+    shown = ClusterSource(server._access, "here")
     ids = []
     for last in (1, 0):
         job = server.startup([1, 2, last], inverse, lambda key, values: sum(values), name="again")
@@ -87,7 +87,7 @@ def test_the_page_gets_each_line_that_a_task_prints_once(server: ServerInterface
         print("looked at", item)
         return [(item, 1)]
 
-    shown = ClusterShown(server._access, "here")
+    shown = ClusterSource(server._access, "here")
     job = server.startup(["<b>"], talk, lambda key, values: sum(values))
     job.wait()
     for _ in range(2):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sequential import comparable, run_sequentially
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
 from map_reduce.util.ordering import in_order
@@ -114,7 +114,7 @@ quick = settings(
 
 
 def run(access, job, data, slots):
-    submitted = submit(access, job, read_inputs(data), slots)
+    submitted = submit(access, job, describe_inputs(data), slots)
     return JobHandle(access, submitted, job.name, show_progress=False).result(WAIT_S)
 
 

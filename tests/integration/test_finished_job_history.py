@@ -16,8 +16,8 @@ from map_reduce import Options, ServerInterface, counter
 from map_reduce.cli.entry_point import main
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.history.listing import all_jobs
-from map_reduce.client.history.records import record_of
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.history.records import find_cluster_record
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ConfigError, JobLostError, MapError, ProtocolError
 from map_reduce.job import Job
@@ -77,8 +77,8 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
     assert main(["logs", failed.id[:20]]) == 0
     assert "ran inside a script" in capsys.readouterr().err
     assert main(["jobs", "--scripts", "--json"]) == main(["show", "--json", done.id]) == 0
-    listed, _, shown = capsys.readouterr().out.partition("]\n")
-    assert [job["kept"] for job in json.loads(listed + "]")] == [False, False]
+    list_jobs, _, shown = capsys.readouterr().out.partition("]\n")
+    assert [job["kept"] for job in json.loads(list_jobs + "]")] == [False, False]
     assert json.loads(shown)["name"] == "a\x1b[2J\nb"
 
 
@@ -106,7 +106,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing
 def run(ring: MemoryRing) -> str:
     """Run a job, and fetch its results; its id."""
     slots = len(ring.nodes)
-    submitted = submit(ring.access, Job(words, total), read_inputs(["1 2", "3"]), slots, {})
+    submitted = submit(ring.access, Job(words, total), describe_inputs(["1 2", "3"]), slots, {})
     job = JobHandle(ring.access, submitted, "words", show_progress=False)
     assert job.result(WAIT_S) == {"1": 1, "2": 2, "3": 3}
     return job.id
@@ -116,7 +116,7 @@ def await_all(ring: MemoryRing, job_id: str) -> None:
     """Wait until each node remembers this job, and no other."""
     pause, until_s = threading.Event(), time.monotonic() + WAIT_S
     while True:
-        lists = [node.history.listed(ListPastJobs(math.inf)).lines for node in ring.nodes]
+        lists = [node.history.list_jobs(ListPastJobs(math.inf)).lines for node in ring.nodes]
         known = [[line.job_id for line in lines] for lines in lists]
         if all(ids == [job_id] for ids in known):
             return
@@ -135,7 +135,7 @@ def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
     again = MemoryRing(3, tmp_path)
     try:
         await_all(again, job_id)
-        record = record_of(again.access, job_id[:10])
+        record = find_cluster_record(again.access, job_id[:10])
         assert (record.state, record.counters) == ("done", {"lines": 2})
     finally:
         again.close()
@@ -144,7 +144,7 @@ def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
 def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(JobMaster, "_note_past", lambda self: b"")
+    monkeypatch.setattr(JobMaster, "_add_to_history", lambda self: b"")
     await_all(ring, run(ring))
 
 
@@ -161,4 +161,4 @@ def test_nodes_of_versions_that_remember_nothing_are_no_obstacle(
     monkeypatch.setattr(ring.access.peers, "request", request)
     assert all_jobs(ring.access) == []
     with pytest.raises(JobLostError, match="no job is known"):
-        record_of(ring.access, "0" * 64)
+        find_cluster_record(ring.access, "0" * 64)

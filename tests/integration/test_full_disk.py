@@ -11,7 +11,7 @@ from memory_ring import MemoryRing
 from map_reduce import Options
 from map_reduce.blocks.disk_space import DiskSpace
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import JobLostError
 from map_reduce.job import Job
@@ -38,7 +38,7 @@ def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: P
 
     def start(size_bytes: int, ttl_s: float | None = None) -> JobHandle:
         job = Job(noise, first, options=Options(result_ttl_s=ttl_s))
-        submitted = submit(ring.access, job, read_inputs([size_bytes]), 2)
+        submitted = submit(ring.access, job, describe_inputs([size_bytes]), 2)
         return JobHandle(ring.access, submitted, "", show_progress=False)
 
     try:

@@ -14,9 +14,9 @@ import pytest
 from sequential import run_sequentially
 
 from map_reduce import Job, JobHandle, ServerInterface, counter
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 WAIT_S = 60
 ITEMS = 12
@@ -90,8 +90,8 @@ def test_heavy_items_use_all_workers(
     assert job.counters == {"items": ITEMS}
 
 
-def test_heavy_items_use_all_nodes(ring_of: Callable[[int], Access], tmp_path: Path) -> None:
+def test_heavy_items_use_all_nodes(ring_of: Callable[[int], Session], tmp_path: Path) -> None:
     access, map_ = ring_of(WORKERS), meeting(tmp_path)
-    submitted = submit(access, Job(map_, values_of), read_inputs([*range(ITEMS)]), WORKERS)
+    submitted = submit(access, Job(map_, values_of), describe_inputs([*range(ITEMS)]), WORKERS)
     handle = JobHandle(access, submitted, "", show_progress=False)
     assert handle.result(WAIT_S) == run_sequentially(enumerate(range(ITEMS)), map_, values_of)

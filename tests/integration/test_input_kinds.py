@@ -17,12 +17,12 @@ from map_reduce import Csv, Files, Options, ServerInterface, origin, reducers
 from map_reduce.cli import entry_point
 from map_reduce.client import server_interface
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.flags import files_of
-from map_reduce.client.inputs.key_sampling import picked_lines
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.flags import files_from_flags
+from map_reduce.client.inputs.key_sampling import sample_file_lines
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.messages import BlockRef, BlockText, Split
 
 pytestmark = pytest.mark.long
@@ -75,7 +75,7 @@ def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]
 
     found: list[tuple[Any, Any]] = []
     for split, block in splits:
-        for batch in batches_of(split, block):
+        for batch in read_batches(split, block):
             for key, value in zip(batch.keys, batch.values, strict=True):
                 if isinstance(value, RecordBatch):
                     found += enumerate(value.to_pylist(), key)
@@ -86,7 +86,7 @@ def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]
 
 def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
     """As nodes get them that do not see the files."""
-    for number, block in enumerate(file_splits.file_blocks(files, 1)):
+    for number, block in enumerate(file_splits.read_file_blocks(files, 1)):
         assert isinstance(block, file_splits.TextBlock)
         path = folder / f"block{number}"
         path.write_bytes(block.data)
@@ -98,17 +98,17 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
     """Its records are the same whether it is read as a whole, in parts, or from the ring."""
     path = tmp_path / "large"
     path.write_bytes(sample.of(MANY))
-    source = read_input(sample.files(path))
+    source = describe_input(sample.files(path))
     assert isinstance(source, FileInput)
-    expected = records((split, None) for split in file_splits.file_plan(source, 1).splits)
+    expected = records((split, None) for split in file_splits.plan_file_splits(source, 1).splits)
     assert all(name in str(expected) for name in MANY)
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         monkeypatch.setattr(file_splits, name, path.stat().st_size // 3)
-    splits = file_splits.file_plan(source, 1).splits
+    splits = file_splits.plan_file_splits(source, 1).splits
     assert len(splits) == (3 if sample.is_cut else 1)
     assert records((split, None) for split in splits) == expected
     assert records(sent(source, tmp_path)) == expected
-    assert picked_lines(source)[0].count > 0
+    assert sample_file_lines(source)[0].count > 0
 
 
 def test_on_the_command_line(
@@ -134,11 +134,11 @@ def test_on_the_command_line(
 
 def test_flags_belong_to_formats() -> None:
     given = {"header": "city, amount", "skip_lines": 2, "escape": "\\", "quotes": None}
-    assert files_of("csv", ["a"], "utf-8", given) == Csv(
+    assert files_from_flags("csv", ["a"], "utf-8", given) == Csv(
         "a", header=["city", "amount"], skip_lines=2, escape="\\"
     )
     with pytest.raises(ConfigError, match="--skip-lines is not for --input-format jsonl"):
-        files_of("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
+        files_from_flags("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
 
 
 def test_a_data_frame(server: ServerInterface) -> None:

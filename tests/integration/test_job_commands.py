@@ -18,7 +18,7 @@ import pytest
 
 from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
@@ -138,17 +138,17 @@ def test_a_job_is_cancelled_though_its_program_releases_it_at_once(
     namespace: dict[str, Callable[..., object]] = {}
     exec(gated(tmp_path)[0].read_text(), namespace)
     job = server.startup(["a"], namespace["gated"], total, name="mistake")  # type: ignore[arg-type]
-    tell = JobSource.tell
+    send = JobPoller.send
 
-    def tell_and_release(source: JobSource, message: CancelJob) -> bool:
-        told = tell(source, message)
+    def tell_and_release(source: JobPoller, message: CancelJob) -> bool:
+        told = send(source, message)
         job.release()
         forgotten(server, job.id)
         return told
 
-    monkeypatch.setattr(JobSource, "tell", tell_and_release)
+    monkeypatch.setattr(JobPoller, "send", tell_and_release)
     monkeypatch.setattr(
-        JobHandle, "release", lambda job: tell(job._monitor._poller, ReleaseJob(job.id))
+        JobHandle, "release", lambda job: send(job._monitor._poller, ReleaseJob(job.id))
     )
     assert command("cancel", job.id[:8]) == f"job {job.id[:8]} (mistake) is cancelled\n"
 
@@ -237,7 +237,9 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
 @pytest.mark.parametrize("compiled", [None, object()])
 def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
     monkeypatch.setattr(doctor, "native", SimpleNamespace(compiled=compiled))
-    told = [line for line in doctor._machine(None) if "without the compiled part" in line.text]
+    told = [
+        line for line in doctor._check_machine(None) if "without the compiled part" in line.text
+    ]
     assert [line.status for line in told] == ([0] if compiled is None else [])
 
 

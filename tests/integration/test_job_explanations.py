@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
-from map_reduce.client.cluster.jobs import jobs_of
+from map_reduce.client.cluster.jobs import list_cluster_jobs
 from map_reduce.client.explain import Sizes
-from map_reduce.client.formatting import size_text, time_text
+from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.messages import Spread
 
@@ -95,7 +95,9 @@ def test_a_finished_job_explains_its_measured_figures(server, text):
     assert (report.repeated, report.masters, report.replicated_bytes) == (0, 1, 0)
     assert report.stored_bytes >= after.input_bytes == after.splits.total
     assert json.loads(json.dumps(after.as_dict()))["splits"]["count"] == after.splits.count
-    assert next(info.report for info in jobs_of(server._access) if info.id == job.id).attempts
+    assert next(
+        info.report for info in list_cluster_jobs(server._access) if info.id == job.id
+    ).attempts
     assert sum(job.result().values()) == 3 * len(LINES)
     assert str(job.explain()).splitlines()[0] == "measured:"
 
@@ -112,7 +114,7 @@ def test_before_a_job_runs_it_is_estimated_from_a_sample(server, text):
         assert before.shuffled_bytes >= 0.8 * after.shuffled_bytes
         assert after.reduce_tasks.count <= before.reduce_tasks_max
         assert f"{before.splits.count} split" in str(before) or "one split" in str(before)
-    assert all(info.phase != "running" for info in jobs_of(server._access))
+    assert all(info.phase != "running" for info in list_cluster_jobs(server._access))
 
 
 def test_steps_datasets_and_sorting_are_estimated_too(server, text):
@@ -150,9 +152,9 @@ def test_explain_refuses_input_that_cannot_be_sampled(server):
 def test_skew_and_texts():
     assert Sizes.of(Spread(4, 8.0, 2.0, 4.0), 10).skew == 2.0
     assert Sizes.of(Spread()).skew == 0.0
-    assert [size_text(n) for n in (0, 999, 1000, 12_345, 10**9)] == [
+    assert [format_size(n) for n in (0, 999, 1000, 12_345, 10**9)] == [
         *("0 B", "999 B", "1 kB", "12.3 kB", "1 GB")
     ]
-    assert [time_text(s) for s in (0.0125, 0.9999, 12.34, 1234)] == [
+    assert [format_duration(s) for s in (0.0125, 0.9999, 12.34, 1234)] == [
         *("12.5 ms", "1 s", "12.3 s", "1,234 s")
     ]

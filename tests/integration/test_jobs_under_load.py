@@ -14,7 +14,7 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
@@ -85,7 +85,7 @@ def test_many_clients_of_a_ring_with_little_time_to_answer() -> None:
     try:
 
         def one(number: int) -> dict[Any, Any]:
-            submitted = submit(ring.access, Job(rests, total), read_inputs(ITEMS), 3)
+            submitted = submit(ring.access, Job(rests, total), describe_inputs(ITEMS), 3)
             return JobHandle(ring.access, submitted, "", show_progress=False).result(WAIT_S)
 
         with ThreadPoolExecutor(20) as threads:

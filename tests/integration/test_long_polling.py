@@ -17,7 +17,7 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.client.submission import submit
 from map_reduce.job import Job
@@ -26,7 +26,7 @@ from map_reduce.messages import GetCheck, GetJob, JobStatus, Message, Ping, Pong
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport
 
@@ -44,7 +44,7 @@ ASKED_MAX = 5
 class Asked:
     """What a client asks from now on."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Session) -> None:
         self.messages: list[Message] = []
         self.waits = threading.Event()  # for the end of a job
         self._peers = access.peers
@@ -65,10 +65,10 @@ class Asked:
 
 
 @pytest.fixture
-def asked() -> Iterator[Callable[[Access], Asked]]:
+def asked() -> Iterator[Callable[[Session], Asked]]:
     made: list[Asked] = []
 
-    def note(access: Access) -> Asked:
+    def note(access: Session) -> Asked:
         made.append(Asked(access))
         return made[-1]
 
@@ -97,8 +97,8 @@ def waiting_for(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
     return wait
 
 
-def run(access: Access, seconds: float) -> None:
-    submitted = submit(access, Job(sleeping, total), read_inputs([seconds]), 1)
+def run(access: Session, seconds: float) -> None:
+    submitted = submit(access, Job(sleeping, total), describe_inputs([seconds]), 1)
     job = JobHandle(access, submitted, "", show_progress=False, began_s=time.monotonic())
     assert job.result(WAIT_S) == {0: 1}
     assert job.report.time_s >= seconds
@@ -108,8 +108,8 @@ def run(access: Access, seconds: float) -> None:
 def access(
     request: pytest.FixtureRequest,
     local_cluster: LocalCluster,
-    ring_of: Callable[[int], Access],
-) -> Iterator[Access]:
+    ring_of: Callable[[int], Session],
+) -> Iterator[Session]:
     if request.param == "memory":
         yield ring_of(3)
         return
@@ -118,7 +118,7 @@ def access(
 
 
 def test_the_end_of_a_job_takes_as_many_requests_however_long_it_runs(
-    access: Access, asked: Callable[[Access], Asked]
+    access: Session, asked: Callable[[Session], Asked]
 ) -> None:
     noted = asked(access)
     run(access, 0.0)
@@ -141,7 +141,7 @@ def _made_slowly() -> Slow:
 
 
 def test_the_verdict_on_functions_takes_one_request_too(
-    access: Access, asked: Callable[[Access], Asked]
+    access: Session, asked: Callable[[Session], Asked]
 ) -> None:
     import cloudpickle
 
@@ -155,7 +155,7 @@ def test_the_verdict_on_functions_takes_one_request_too(
     texts = [f"{number:05}" * 2000 for number in range(40)]  # more than travel with the job
     noted = asked(access)
     try:
-        submitted = submit(access, Job(lengths, total), read_inputs(texts), 1)
+        submitted = submit(access, Job(lengths, total), describe_inputs(texts), 1)
     finally:
         cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
     job = JobHandle(access, submitted, "", show_progress=False)
@@ -213,7 +213,7 @@ def test_a_node_that_leaves_answers_its_waiting_clients(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     ring = MemoryRing(2)
     try:
-        submitted = submit(ring.access, Job(waiting_for(gate), total), read_inputs([1]), 1)
+        submitted = submit(ring.access, Job(waiting_for(gate), total), describe_inputs([1]), 1)
         assert submitted.master is not None
         address = submitted.master.address
         node = next(node for node in ring.nodes if node.address == address)
@@ -238,7 +238,7 @@ def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     ring = MemoryRing(1)
     try:
-        submitted = submit(ring.access, Job(waiting_for(gate), total), read_inputs([1]), 1)
+        submitted = submit(ring.access, Job(waiting_for(gate), total), describe_inputs([1]), 1)
         job = JobHandle(ring.access, submitted, "", show_progress=False)
         with ThreadPoolExecutor(1) as threads:
             result = threads.submit(job.result, WAIT_S)
@@ -264,7 +264,7 @@ def eventually(holds: Callable[[], Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_the_master_goes_while_it_holds_a_request(
-    tmp_path: Path, asked: Callable[[Access], Asked], sign: signal.Signals
+    tmp_path: Path, asked: Callable[[Session], Asked], sign: signal.Signals
 ) -> None:
     gate = tmp_path / "gate"
     with (

@@ -13,7 +13,7 @@ from memory_ring import MemoryRing
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import Unreachable
 from map_reduce.server import node as node_module
-from map_reduce.session.node_process import NodeLaunch, end_all
+from map_reduce.session.node_process import NodeLaunch, terminate_all
 
 
 def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
@@ -32,7 +32,7 @@ def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path)
         settings = {"MR_METRICS_ADDRESS": "127.0.0.1:0"}
         launch = NodeLaunch(slots=1, output=file.fileno(), settings=settings)
     try:
-        node = launch.await_up()
+        node = launch.await_ready()
         with ServerInterface(str(node.address), quiet=True) as server:
             job = server.startup(
                 ["a b", "b"], lambda n, line: [(w, 1) for w in line.split()], sum_up
@@ -53,7 +53,7 @@ def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path)
             node.process.send_signal(signal.SIGCONT)
         assert ask(port, "/alive")[0] == 200
     finally:
-        end_all([launch.process])
+        terminate_all([launch.process])
 
 
 def sum_up(key: str, values: list[int]) -> int:

@@ -16,7 +16,7 @@ from memory_ring import MemoryRing
 
 from map_reduce import ServerInterface
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import MapError
 from map_reduce.job import Job
@@ -158,7 +158,7 @@ def ring() -> Iterator[MemoryRing]:
 
 def test_a_cluster_returns_printed_output_also_after_the_job_has_ended(ring: MemoryRing) -> None:
     lines = [str(number) for number in range(30)]
-    submitted = submit(ring.access, Job(talking, total), read_inputs(lines), 3, {})
+    submitted = submit(ring.access, Job(talking, total), describe_inputs(lines), 3, {})
     job = JobHandle(ring.access, submitted, "talking", show_progress=False)
     assert len(job.result(WAIT_S)) == 30
     log_lines = job.logs()

@@ -23,7 +23,7 @@ from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.workers.interpreter import HAS_TEMPLATES
+from map_reduce.workers.interpreter import HAS_FORK_SERVER
 
 pytestmark = pytest.mark.long
 
@@ -56,7 +56,7 @@ def test_many_splits_run_on_all_nodes(ring, local_cluster):
 
     places = ring.startup(TEXT, whereabouts, total).result(WAIT_S)
     parents = [psutil.Process(pid) for pid in places]
-    nodes = {parent.ppid() if HAS_TEMPLATES else parent.pid for parent in parents}
+    nodes = {parent.ppid() if HAS_FORK_SERVER else parent.pid for parent in parents}
     assert nodes == {node.process.pid for node in local_cluster.nodes}
     assert sum(places.values()) == 3000
 
@@ -86,7 +86,9 @@ def test_files_that_a_node_cannot_see_travel_through_the_ring(ring, tmp_path, mo
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"line {number}\n" for number in range(5000)))
     # As if the nodes saw another file of that name.
-    monkeypatch.setattr("map_reduce.client.inputs.splitter.Cutter._sees", lambda *_: False)
+    monkeypatch.setattr(
+        "map_reduce.client.inputs.splitter.InputSplitter._can_read_files", lambda *_: False
+    )
 
     def check(number, line):
         return [("right" if line == f"line {number}" else "wrong", 1)]
@@ -272,7 +274,7 @@ def test_workers_end_with_their_node_even_when_it_is_killed():
         s.startup(list(range(64)), stuck, total)
         pause = threading.Event()
         process = psutil.Process(node.process.pid)
-        while len(process.children(recursive=True)) < 2 + HAS_TEMPLATES:
+        while len(process.children(recursive=True)) < 2 + HAS_FORK_SERVER:
             pause.wait(0.01)
         workers = process.children(recursive=True)
         os.kill(node.process.pid, signal.SIGKILL)

@@ -55,9 +55,9 @@ sys.stdout.write(pickle.dumps((functions, items)).hex())
 
 READ_PICKLES = """
 import pickle, sys
-from map_reduce.pickling import HERE
+from map_reduce.pickling import PROCESS
 
-HERE.is_worker = True
+PROCESS.is_worker = True
 functions, items = pickle.loads(bytes.fromhex(sys.argv[1]))
 price, colour = pickle.loads(items)
 print(price.cents, colour.name)
@@ -144,9 +144,9 @@ if __name__ == "__main__":
 
 READ_MRJOB = """
 import pathlib, pickle, sys
-from map_reduce.pickling import HERE
+from map_reduce.pickling import PROCESS
 
-HERE.is_worker = True
+PROCESS.is_worker = True
 map, reduce, *_ = pickle.loads(bytes.fromhex(sys.argv[1]))
 reduce.prepare(pathlib.Path.cwd())
 print(reduce.begin()[0](b'"a"', [b"1", b"2"]), pathlib.Path("helper.py").exists())

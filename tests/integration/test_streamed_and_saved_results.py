@@ -10,7 +10,7 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce import Options, ServerInterface, reducers
-from map_reduce.client.results.folder import InFolder
+from map_reduce.client.results.folder import FolderDestination
 from map_reduce.errors import (
     BadKeyError,
     ConfigError,
@@ -19,7 +19,7 @@ from map_reduce.errors import (
     ReduceError,
     UserCodeError,
 )
-from map_reduce.writers.formats import BY_TASKS
+from map_reduce.writers.formats import TASK_FORMATS
 
 pytestmark = pytest.mark.long
 
@@ -87,7 +87,7 @@ def test_results_outlive_a_place_that_fails_last(server, tmp_path, monkeypatch, 
 
     job = server.startup(["a 1"], fields_as_text, joined, save_as=save_as)
     with monkeypatch.context() as patch:
-        patch.setattr(InFolder, "publish", fails)
+        patch.setattr(FolderDestination, "publish", fails)
         with pytest.raises(OutputError, match="away"):
             job.save(tmp_path / "out", "text")
     [path] = job.save(tmp_path / "out", "text")
@@ -138,7 +138,7 @@ def together(paths):
     return b"".join(path.read_bytes() for path in paths)
 
 
-@pytest.mark.parametrize("format", BY_TASKS)
+@pytest.mark.parametrize("format", TASK_FORMATS)
 @pytest.mark.parametrize("total", [False, True], ids=["grouped", "added up"])
 def test_files_that_tasks_have_written_are_those_that_the_client_would(
     server, tmp_path, format, total

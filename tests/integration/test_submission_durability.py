@@ -15,7 +15,7 @@ from memory_ring import MemoryRing
 
 from map_reduce.client import acceptance
 from map_reduce.client.handle import JobHandle
-from map_reduce.client.inputs.describe import read_inputs
+from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job
@@ -23,8 +23,8 @@ from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import ListRecords, RecordLines, Replica
 from map_reduce.records.record import Birth
-from map_reduce.session.cluster import Access
-from map_reduce.session.waiter import Hearing
+from map_reduce.session.cluster import Session
+from map_reduce.session.waiter import ChangeWaiter
 
 ITEMS = 40
 WAIT_S = 30.0
@@ -93,7 +93,7 @@ def test_a_majority_is_lost_while_the_input_is_stored(
             yield LONG
 
     with caplog.at_level(logging.WARNING):
-        submitted = submit(ring.access, Job(by_rest, total), read_inputs(items()), 2)
+        submitted = submit(ring.access, Job(by_rest, total), describe_inputs(items()), 2)
     assert "is submitted again" in caplog.text
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
@@ -101,7 +101,7 @@ def test_a_majority_is_lost_while_the_input_is_stored(
 
 
 def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
-    submitted = submit(ring.access, Job(by_rest, total), read_inputs([LONG] * ITEMS), 2)
+    submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     held = [
         line.name
         for node in ring.nodes
@@ -112,10 +112,10 @@ def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
 
 def test_nodes_forget_the_places_of_a_jobs_records_with_the_job(ring: MemoryRing) -> None:
     def all_know_all() -> bool:
-        return all(len(node._masters._around.nodes()) == len(ring.nodes) for node in ring.nodes)
+        return all(len(node._masters._context.nodes()) == len(ring.nodes) for node in ring.nodes)
 
     await_that(all_know_all, "nodes that would tell all of a job's end")
-    submitted = submit(ring.access, Job(by_rest, total), read_inputs([LONG] * ITEMS), 2)
+    submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
     await_that(lambda: is_clean(ring), "a job's end", CLEAN_S)
@@ -137,11 +137,13 @@ def seen(
     monkeypatch.setattr(acceptance, "POLL_S", acceptance.POLL_S_MAX)
     monkeypatch.setattr(acceptance, "ACCEPT_S_MAX", 0.0)
     access = SimpleNamespace(
-        records=SimpleNamespace(sights=lambda members: answers),
+        records=SimpleNamespace(probe_replicas=lambda members: answers),
         members=lambda: tuple(Member(replica.address, 1) for replica in listed),
-        hearing=lambda name: contextlib.nullcontext(Hearing(threading.Event(), is_notified=False)),
+        hearing=lambda name: contextlib.nullcontext(
+            ChangeWaiter(threading.Event(), is_notified=False)
+        ),
     )
-    return acceptance.await_acceptance(cast(Access, access), CERTIFICATE, None)
+    return acceptance.await_acceptance(cast(Session, access), CERTIFICATE, None)
 
 
 def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,17 +12,17 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.scheduling.effects import Commit, Effect, Start, Stop
+from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
     Committed,
     Event,
+    LedgerContents,
     NodesKnown,
     NodeSlots,
     TakenOver,
     Tick,
-    Written,
 )
 from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
@@ -168,7 +168,7 @@ class FakeCluster:
         self.batches: list[Commit] = []  # to be written
         self.all_batches: list[Commit] = []
 
-    def feed(self, event: Event) -> tuple[Effect, ...]:
+    def feed(self, event: Event) -> tuple[SchedulerEffect, ...]:
         effects = self.scheduler.handle(event, self.now_s)
         self.watch.step(effects, self.now_s)
         for effect in effects:
@@ -189,7 +189,7 @@ class FakeCluster:
         visible = tuple(effect for effect in effects if not isinstance(effect, Commit))
         return visible + self.write() if self.batches and self.writes_at_once else visible
 
-    def write(self) -> tuple[Effect, ...]:
+    def write(self) -> tuple[SchedulerEffect, ...]:
         """The batch under way reaches the ledger; what the scheduler does then."""
         batch = self.batches.pop()
         self.watch.written(batch)
@@ -230,7 +230,7 @@ class FakeCluster:
         listed = tuple(NodeSlots(at, node.slots) for at, node in self.nodes.items())
         maps, finals = tuple(ledger.maps.values()), tuple(ledger.finals.values())
         troubles = tuple(chain.from_iterable(ledger.troubles.values()))
-        written = Written(ledger.cuts, maps, finals, troubles)
+        written = LedgerContents(ledger.cuts, maps, finals, troubles)
         self.feed(TakenOver(listed, written, holdings))
 
     def _holding(self, at: Member) -> JobAdopted:

@@ -11,10 +11,10 @@ from map_reduce.testing.simulator.plan import JobPlan
 from map_reduce.testing.simulator.run import JobRun
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.jobs.checks import CheckedCluster
-from simulation.jobs.work import MadeUpWork
+from simulation.jobs.work import SyntheticWork
 
 
-class ChangedWork(MadeUpWork):
+class ChangedWork(SyntheticWork):
     """With a specification of which some fields are others."""
 
     def __init__(self, **fields: Any) -> None:

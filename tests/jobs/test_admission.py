@@ -9,7 +9,7 @@ from map_reduce.jobs.executor.admission import (
     SEATS,
 )
 from map_reduce.jobs.executor.kept_outcomes import NO_FUNCTIONS
-from map_reduce.jobs.executor.state import Services
+from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.messages import AttemptId, CheckWork, Counts, MapOutput, Rest, StartAttempt
 
 ME = member(1)
@@ -25,7 +25,7 @@ class Node:
 
     def __init__(self, slots=2):
         self.now_s = 0.0
-        self.services = Services(
+        self.services = ExecutorState(
             now_s=lambda: self.now_s,
             attempts_max=100,
             give_up_s=30,

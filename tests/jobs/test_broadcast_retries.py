@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
-from map_reduce.jobs.steps import TELL_TRIES, tell
+from map_reduce.jobs.steps import END_JOB_TRIES, send_end_job
 from map_reduce.messages import Done, EndJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.driver import ThreadDriver
@@ -28,7 +28,7 @@ def silence() -> ClusterError:
         ([silence(), silence(), Done()], 3),
         ([NotListening("it has ended"), Done()], 1),
         ([Unreachable("no way there"), Done()], 1),
-        ([silence()] * (TELL_TRIES + 1), TELL_TRIES),
+        ([silence()] * (END_JOB_TRIES + 1), END_JOB_TRIES),
     ],
     ids=["busy for a while", "ended", "cut off", "silent for long"],
 )
@@ -43,5 +43,5 @@ def test_a_message_to_a_busy_node_is_repeated(answers: list[object], asked: int)
 
     nothing: Any = None
     driver = ThreadDriver(SimpleNamespace(request=request), nothing, nothing, nothing)
-    driver.finish(tell(NODE, EndJob("job", blocks=True)))
+    driver.finish(send_end_job(NODE, EndJob("job", blocks=True)))
     assert len(answers) - len(left) == asked

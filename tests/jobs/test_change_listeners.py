@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.session.waiter import Hearing
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.session.waiter import ChangeWaiter
 
 LONG_S = 60.0
 
@@ -24,9 +24,9 @@ class Event(threading.Event):
 
 
 def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
-    changes = Changes()
+    changes = ChangeListeners()
     with changes.hearing("a job") as event:
-        hearing = Hearing(event, is_notified=True)
+        hearing = ChangeWaiter(event, is_notified=True)
         hearing.listen(LONG_S)
         changes.note("a job")
         hearing.pause(0.0, LONG_S)
@@ -36,7 +36,7 @@ def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
 def test_a_change_before_asking_does_not() -> None:
     event = Event()
     event.set()
-    hearing = Hearing(event, is_notified=True)
+    hearing = ChangeWaiter(event, is_notified=True)
     hearing.listen(LONG_S)
     hearing.pause(0.0, LONG_S)
     assert not event.is_set()
@@ -44,20 +44,20 @@ def test_a_change_before_asking_does_not() -> None:
 
 def test_a_thread_that_is_notified_waits_longer_between_requests() -> None:
     notified, not_notified = Event(), Event()
-    Hearing(notified, is_notified=True).pause(1.0, 2.0)
-    Hearing(not_notified, is_notified=False).pause(1.0, 2.0)
+    ChangeWaiter(notified, is_notified=True).pause(1.0, 2.0)
+    ChangeWaiter(not_notified, is_notified=False).pause(1.0, 2.0)
     assert (notified.waited_s, not_notified.waited_s) == ([2.0], [1.0])
 
 
 def test_requests_are_held_if_the_node_is_in_another_process() -> None:
-    assert Hearing(Event(), is_notified=True).listen(LONG_S) == 0.0
-    assert Hearing(Event(), is_notified=False).listen(LONG_S) == LONG_S
-    assert Hearing(Event(), is_notified=False).listen(-1.0) == 0.0
+    assert ChangeWaiter(Event(), is_notified=True).listen(LONG_S) == 0.0
+    assert ChangeWaiter(Event(), is_notified=False).listen(LONG_S) == LONG_S
+    assert ChangeWaiter(Event(), is_notified=False).listen(-1.0) == 0.0
 
 
 def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
     event = Event()
-    hearing = Hearing(event, is_notified=False)
+    hearing = ChangeWaiter(event, is_notified=False)
     hearing.listen(1e-9)
     while not hearing.was_held:
         pass
@@ -69,7 +69,7 @@ def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
 
 
 def test_changes_of_other_names_wake_no_listener_and_removed_listeners_are_forgotten() -> None:
-    changes = Changes()
+    changes = ChangeListeners()
     with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
         changes.note("a")
         received = [event.is_set() for event in (first, other, same)]

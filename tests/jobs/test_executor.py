@@ -12,9 +12,9 @@ from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.executor.checks import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX
-from map_reduce.jobs.executor.executor import Attempts, ExecutorSettings
+from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
 from map_reduce.jobs.executor.fetch import Fetcher
-from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.messages import (
@@ -60,7 +60,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.transport import wire
-from map_reduce.transport.batching import Post
+from map_reduce.transport.batching import BatchSender
 from map_reduce.transport.peers import Peers
 
 ME = Member(Address("me", 1), 1)
@@ -113,7 +113,7 @@ class World:
         self.asked = threading.Semaphore(0)  # for map outputs, which it does not have
         self.may_answer = threading.Event()
         self.may_answer.set()
-        self.links = Links()
+        self.links = ShuffleLinks()
 
     def inquire(self, job_id):
         self.inquiries.append(job_id)
@@ -159,7 +159,7 @@ def store(tmp_path):
 def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
     peers = Peers(world, timeout_s=1, me=ME, handler=handler)
     blocks = RingBlocks(peers, lambda target: (ME,), replicas=1, store=store)
-    executor = Attempts(
+    executor = Executor(
         me=peers,
         driver=ThreadDriver(peers, None, blocks),
         fetching=lambda wanted: Fetcher(
@@ -169,7 +169,7 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
         clock=world,
         outputs=OutputStore(store, blocks.choose),
         masters=MasterContact(
-            Post(peers, ReportAttempts, "reports"), world.inquire, world.over.__contains__
+            BatchSender(peers, ReportAttempts, "reports"), world.inquire, world.over.__contains__
         ),
         settings=ExecutorSettings(attempts_max, give_up_s=30),
     )
@@ -204,7 +204,7 @@ def tiered(world, pool, tmp_path):
 
 
 def send_heartbeats(attempts):
-    attempts._driver.finish(attempts.signs_of_life())
+    attempts._driver.finish(attempts.send_heartbeats())
 
 
 def order(task=0, number=0, epoch=1, work=None):

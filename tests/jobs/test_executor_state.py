@@ -2,7 +2,7 @@
 
 from itertools import count
 
-from map_reduce.jobs.executor.state import HEARTBEATS_AT_ONCE_MAX, Services
+from map_reduce.jobs.executor.state import HEARTBEATS_AT_ONCE_MAX, ExecutorState
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,
@@ -25,7 +25,7 @@ FIRST, SECOND = Address("first", 1), Address("second", 1)
 
 
 def services(now_s=lambda: 0.0):
-    return Services(
+    return ExecutorState(
         now_s=now_s,
         attempts_max=8,
         give_up_s=30,

@@ -5,7 +5,7 @@ import pytest
 from scheduling_fakes import FakeCluster, died, failed_at, items, job, member, scheduler_of
 
 from map_reduce.jobs.scheduling.commits import GATHER_S
-from map_reduce.jobs.scheduling.stored import TROUBLES_BYTES_MAX, Shard
+from map_reduce.jobs.scheduling.stored import FAILURE_HISTORIES_BYTES_MAX, Shard
 from map_reduce.messages import AttemptEnded, TaskRules
 
 A, B, C = member(1), member(2), member(3)
@@ -132,5 +132,5 @@ def test_a_shard_stays_small_whatever_fails():
     write_all(cluster)
     shards = [shard for batch in cluster.all_batches for _, shard in batch.shards]
     assert max(len(shard.troubles) for shard in shards) > 20
-    assert max(len(shard.encode()) for shard in shards) < 1.5 * TROUBLES_BYTES_MAX
+    assert max(len(shard.encode()) for shard in shards) < 1.5 * FAILURE_HISTORIES_BYTES_MAX
     assert all(Shard.decode(shard.encode()) == shard for shard in shards)

@@ -14,16 +14,16 @@ import msgspec
 import pytest
 from guards import guard
 
-from map_reduce.jobs.history.entries import PAST_BYTES_MAX, encoded, past_job_of
+from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
 from map_reduce.jobs.history.gossip import (
     NEWS_S,
     NEWS_SOON_S,
     GossipCursor,
-    Hearsay,
+    HistoryGossip,
     fetch_missed,
     fingers,
 )
-from map_reduce.jobs.history.store import BEFORE, LINE_BYTES_MIN, NEW, History
+from map_reduce.jobs.history.store import CURRENT_FILE, LINE_BYTES_MIN, PREVIOUS_FILE, History
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.messages import (
     PAST_JOBS_MAX,
@@ -63,7 +63,7 @@ def pages(store: History, beginning: str = "") -> list[list[int]]:
     """The numbers of the jobs, answer by answer."""
     result, message = [], ListPastJobs(math.inf, "", beginning)
     while True:
-        reply = store.listed(message)
+        reply = store.list_jobs(message)
         result.append([int(line.job_id, 16) for line in reply.lines])
         if not reply.more:
             return result
@@ -82,8 +82,8 @@ def test_a_past_job_is_read_back_unchanged(tmp_path: Path) -> None:
         tally=Tally((("ä", 2),), 1, 0, (bad,)),
     )
     history(tmp_path).note(kept)
-    reply = history(tmp_path).told(GetPastJobs((kept.job_id, "0" * 64)))
-    assert [*map(past_job_of, reply.lines)] == [kept]
+    reply = history(tmp_path).get_lines(GetPastJobs((kept.job_id, "0" * 64)))
+    assert [*map(decode_entry, reply.lines)] == [kept]
 
 
 def test_the_history_has_one_end_of_a_job(tmp_path: Path) -> None:
@@ -101,8 +101,8 @@ def test_processes_share_a_folder(tmp_path: Path) -> None:
     for number in range(6):
         (entry, other)[number % 2].note(job(number))
     assert numbers(entry) == numbers(other) == [5, 4, 3, 2, 1, 0]
-    entry.add([encoded(job(3))])  # told twice, kept once
-    assert (tmp_path / NEW).read_bytes().count(b"words") == 6
+    entry.add([encode_entry(job(3))])  # told twice, kept once
+    assert (tmp_path / CURRENT_FILE).read_bytes().count(b"words") == 6
 
 
 def test_the_latest_are_kept_in_files_that_stay_small(tmp_path: Path) -> None:
@@ -110,16 +110,18 @@ def test_the_latest_are_kept_in_files_that_stay_small(tmp_path: Path) -> None:
     for number in range(95):
         store.note(job(number))
     assert numbers(store) == numbers(history(tmp_path, jobs_max=10)) == [*range(94, 84, -1)]
-    lines = b"".join((tmp_path / name).read_bytes() for name in (NEW, BEFORE)).count(b"words")
+    lines = b"".join(
+        (tmp_path / name).read_bytes() for name in (CURRENT_FILE, PREVIOUS_FILE)
+    ).count(b"words")
     assert 10 <= lines <= 20
-    assert not store.told(GetPastJobs((f"{0:064x}",))).lines
+    assert not store.get_lines(GetPastJobs((f"{0:064x}",))).lines
 
 
 def test_a_script_does_not_read_a_long_history_to_add_a_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history(tmp_path, jobs_max=1000).add([encoded(job(number)) for number in range(900)])
-    size_bytes = (tmp_path / NEW).stat().st_size
+    history(tmp_path, jobs_max=1000).add([encode_entry(job(number)) for number in range(900)])
+    size_bytes = (tmp_path / CURRENT_FILE).stat().st_size
     assert size_bytes > 1000 * LINE_BYTES_MIN  # so it could be full
     read_bytes = 0
     pread = os.pread
@@ -149,21 +151,21 @@ def test_a_file_whose_jobs_are_old_is_replaced(tmp_path: Path) -> None:
     later = history(tmp_path, days_max=2)
     later.note(job(2))
     later.note(job(3))
-    assert b"words" in (tmp_path / BEFORE).read_bytes()
+    assert b"words" in (tmp_path / PREVIOUS_FILE).read_bytes()
     assert numbers(later) == [3, 2]
 
 
 def test_a_torn_line_spoils_no_other(tmp_path: Path) -> None:
     history(tmp_path).note(job(1))
-    with open(tmp_path / NEW, "ab") as file:
-        file.write(b"\n" + encoded(job(2))[:90])
+    with open(tmp_path / CURRENT_FILE, "ab") as file:
+        file.write(b"\n" + encode_entry(job(2))[:90])
     history(tmp_path).note(job(3))
     assert numbers(history(tmp_path)) == [3, 1]
 
 
 def test_ten_thousand_are_listed_in_bounded_answers(tmp_path: Path) -> None:
     store = history(tmp_path)
-    store.add([encoded(job(number)) for number in range(10_100)])
+    store.add([encode_entry(job(number)) for number in range(10_100)])
     result = pages(store)
     assert {len(page) for page in result} == {PAST_JOBS_MAX}
     assert [number for page in result for number in page] == [*range(10_099, 99, -1)]
@@ -193,7 +195,7 @@ def test_nothing_is_written_after_the_end(tmp_path: Path, later: bool) -> None:
     closed = history(tmp_path / "history", later=later)
     closed.close()
     closed.note(job(1))
-    closed.add([encoded(job(2))])
+    closed.add([encode_entry(job(2))])
     assert numbers(closed) == []
     assert not (tmp_path / "history").exists()
 
@@ -241,8 +243,8 @@ def test_a_job_that_ends_while_others_are_written_is_written_before_the_end(tmp_
 def test_a_job_that_is_added_twice_is_written_once(tmp_path: Path) -> None:
     store = history(tmp_path)
     for _ in range(2):
-        store.add([encoded(job(1))])
-    assert (tmp_path / NEW).read_bytes().count(b'"words"') == 1
+        store.add([encode_entry(job(1))])
+    assert (tmp_path / CURRENT_FILE).read_bytes().count(b'"words"') == 1
 
 
 def test_a_past_job_written_later_is_written_even_without_a_request(tmp_path: Path) -> None:
@@ -269,10 +271,10 @@ def test_the_line_of_a_past_job_is_short_however_long_its_texts_are(text: str) -
         failure=Failure("MapError", long, b"x" * 100_000),
         tally=Tally(tuple((long[:100], n) for n in range(100)), 100, 0, (bad,) * 100),
     )
-    line = encoded(full)
+    line = encode_entry(full)
     assert len(line) <= PAST_BYTES_MAX
     assert b"\n" not in line
-    result = past_job_of(line)
+    result = decode_entry(line)
     assert result.job_id == full.job_id
     assert result.failure is not None
     assert long.startswith(result.failure.message)
@@ -284,7 +286,7 @@ def members(count: int) -> list[Member]:
 
 def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
-    there.add([encoded(job(number)) for number in range(1200)])
+    there.add([encode_entry(job(number)) for number in range(1200)])
     here.note(job(7))
     asked: list[int] = []
 
@@ -293,7 +295,7 @@ def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> No
             return there.news(ask.message)
         assert isinstance(ask.message, GetPastJobs)
         asked.extend(int(job_id, 16) for job_id in ask.message.job_ids)
-        return there.told(ask.message)
+        return there.get_lines(ask.message)
 
     cursor = GossipCursor()
     (peer,) = members(1)
@@ -305,7 +307,9 @@ def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> No
     assert numbers(here) == numbers(there)
     assert len(asked) == len(set(asked)) == 1199
     there.note(job(2000))
-    assert perform(fetch_missed(peer, cursor, here.knows), answer).lines == (encoded(job(2000)),)
+    assert perform(fetch_missed(peer, cursor, here.knows), answer).lines == (
+        encode_entry(job(2000)),
+    )
 
 
 def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Path) -> None:
@@ -319,10 +323,10 @@ def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Pa
         if isinstance(ask.message, NewPastJobs):
             return there.news(ask.message)
         assert isinstance(ask.message, GetPastJobs)
-        return there.told(ask.message)
+        return there.get_lines(ask.message)
 
     peers: Any = SimpleNamespace(member=ring[0], ask=ask)
-    gossip = Hearsay(here, peers, lambda: [NodeSlots(member, 1) for member in ring])
+    gossip = HistoryGossip(here, peers, lambda: [NodeSlots(member, 1) for member in ring])
     pauses = []
     for _ in range(4):
         gossip.step()

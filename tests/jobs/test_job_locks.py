@@ -12,13 +12,13 @@ import pytest
 from guards import guard, guarded
 from simulated_ring import after, cut_off, masters_of, run_of
 
-from map_reduce.jobs.executor.executor import Attempts
+from map_reduce.jobs.executor.executor import Executor
 from map_reduce.jobs.master import master as master_module
 from map_reduce.jobs.master import registry, watcher
 from map_reduce.jobs.master.job_watch import JobWatch
 from map_reduce.jobs.master.mailbox import Mailbox
 from map_reduce.jobs.master.master import JobMaster
-from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.registry import MasterRegistry
 from map_reduce.jobs.master.watcher import Watcher
 from map_reduce.messages import (
     AttemptId,
@@ -104,11 +104,11 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         guard(self, self._lock, "_jobs", "_endings")
         GuardedWatch.lock = AnyLock([*getattr(GuardedWatch, "lock", ()), self._lock])
 
-    after(Attempts, check_lock)
-    after(Attempts, instances.append)
+    after(Executor, check_lock)
+    after(Executor, instances.append)
     after(Watcher, watch)
-    after(Masters, lambda self: guard(self, self._lock, "_jobs", "_released"))
-    after(Masters, instances.append)
+    after(MasterRegistry, lambda self: guard(self, self._lock, "_jobs", "_released"))
+    after(MasterRegistry, instances.append)
     monkeypatch.setattr(registry, "JobMaster", GuardedMaster)
     monkeypatch.setattr(master_module, "Mailbox", GuardedMailbox)
     monkeypatch.setattr(watcher, "JobWatch", GuardedWatch)
@@ -132,7 +132,7 @@ def test_locks_are_taken(made: list[Any]) -> None:
         made.clear()
         assert carry_out(draw_plan(seed, cancels=True)).violation is None
         for instance in made:
-            if isinstance(instance, Masters):
+            if isinstance(instance, MasterRegistry):
                 ask_masters(instance)
             else:
                 ask_attempts(instance)
@@ -143,7 +143,7 @@ def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
     after(run, 1)
     cut_off(run)
     after(run, 8)
-    [first] = [instance for instance in made[:2] if isinstance(instance, Masters)]
+    [first] = [instance for instance in made[:2] if isinstance(instance, MasterRegistry)]
     assert first.lines()[0].waiting_for
     run.network.heal()
     after(run, 2)
@@ -154,7 +154,7 @@ def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
     assert master.masters.lines()[0].progress.phase == "failed"
 
 
-def ask_masters(node: Masters) -> None:
+def ask_masters(node: MasterRegistry) -> None:
     """Make the rare calls, which come when the job is over."""
     [job_id] = dict.keys(node.watcher._jobs)
     node.of(job_id).status(GetJob(job_id))
@@ -167,7 +167,7 @@ def ask_masters(node: Masters) -> None:
     node.close()
 
 
-def ask_attempts(node: Attempts) -> None:
+def ask_attempts(node: Executor) -> None:
     node.stop(StopAttempt(AttemptId("job", "map", 0, 0), 1))
     assert isinstance(node.check(CheckFunctions("check", Functions(b"", None, b""))), Done)
     assert node.verdict("check") == CheckVerdict(False, None)

@@ -15,7 +15,7 @@ from map_reduce.jobs.master.journal import (
     Journal,
 )
 from map_reduce.jobs.scheduling.effects import Commit
-from map_reduce.jobs.scheduling.stored import JobEnd, Shard, labels
+from map_reduce.jobs.scheduling.stored import JobEnd, Shard, shard_labels
 from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
@@ -71,7 +71,7 @@ def master_of(ring, birth, spec, node, seen_epoch=0):
 def written(ring, birth, spec):
     """The labels of shards that have a value."""
     count = len(spec.splits) if len(spec.splits) > 1 else 0
-    every = labels(count, spec.partitions, spec.partitions)
+    every = shard_labels(count, spec.partitions, spec.partitions)
     return [label for label in every if ring.client.read(birth.record(label)).value is not None]
 
 
@@ -94,7 +94,7 @@ def test_a_short_job_writes_only_what_has_something_in_it(ring):
 
 def test_a_longer_one_has_all_shards_written_a_few_at_a_time(ring):
     birth, spec = spec_of(ring, splits=20 * 252, partitions=PARTITIONS)
-    every = [*labels(len(spec.splits), PARTITIONS, PARTITIONS)]
+    every = [*shard_labels(len(spec.splits), PARTITIONS, PARTITIONS)]
     assert len(every) > SHARDS_CREATED_AT_ONCE_MAX + 2
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     clock.now += CREATE_SHARDS_AFTER_S

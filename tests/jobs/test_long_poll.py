@@ -6,12 +6,12 @@ import resource
 
 import pytest
 
-from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.long_poll import (
     DESCRIPTORS_PER_POLL,
     HOLDS_MAX,
-    Holds,
-    RequestHold,
+    LongPoll,
+    LongPolls,
     holds_max,
 )
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Message, Ping, Request
@@ -21,9 +21,9 @@ class Board:
     """What there is news of."""
 
     def __init__(self, holds_max: int = 3) -> None:
-        self.changes = Changes()
+        self.changes = ChangeListeners()
         self.news: set[str] = set()
-        self.holds = Holds(
+        self.holds = LongPolls(
             self.changes,
             lambda message: message.job_id in self.news,
             self.news.__contains__,
@@ -31,10 +31,10 @@ class Board:
         )
         self.woken: list[str] = []
 
-    def hold(self, body: Message) -> RequestHold | None:
+    def hold(self, body: Message) -> LongPoll | None:
         return self.holds.to_hold(Request("", None, body))
 
-    def held(self, name: str, hold_s: float = 1.0) -> RequestHold:
+    def held(self, name: str, hold_s: float = 1.0) -> LongPoll:
         hold = self.hold(GetJob(name, hold_s=hold_s))
         assert hold is not None
         hold.wake_by(lambda: self.woken.append(name))
@@ -89,7 +89,7 @@ def test_a_change_while_it_is_looked_for_is_not_missed() -> None:
         board.changes.note(message.job_id)  # after the look, before the wait
         return False
 
-    hold = Holds(board.changes, look, bool, holds_max=1).to_hold(
+    hold = LongPolls(board.changes, look, bool, holds_max=1).to_hold(
         Request("", None, GetJob("a", hold_s=1.0))
     )
     assert hold is not None
@@ -127,7 +127,7 @@ def test_a_fault_in_looking_leaves_nothing() -> None:
     def faulty(message: GetJob) -> bool:
         raise ValueError("a defect")
 
-    holds = Holds(board.changes, faulty, bool, holds_max=1)
+    holds = LongPolls(board.changes, faulty, bool, holds_max=1)
     with pytest.raises(ValueError, match="a defect"):
         holds.to_hold(Request("", None, GetJob("a", hold_s=1.0)))
     assert not holds._open

@@ -14,8 +14,8 @@ from map_reduce.errors import Unreachable
 from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.scheduling.effects import Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
-from map_reduce.jobs.scheduling.stored import labels
-from map_reduce.jobs.steps import Crew, bits_of
+from map_reduce.jobs.scheduling.stored import shard_labels
+from map_reduce.jobs.steps import ThreadGroup, to_bitmap
 from map_reduce.messages import (
     OVER,
     AdoptJob,
@@ -109,15 +109,15 @@ def test_the_master_of_a_released_job_ends_at_once() -> None:
     masters = run.nodes[0].masters
     masters.over(run.cluster.spec.job_id, blocks=True)
     after(run, 0.1)
-    assert masters._around.leases._masters == 0
+    assert masters._context.leases._masters == 0
 
 
 def test_records_that_a_long_job_will_need_are_written_at_its_beginning() -> None:
     run = run_of(1000)
     after(run, 3)
     spec = run.cluster.spec
-    wanted = len([*labels(len(spec.splits), spec.partitions, spec.partitions)])
-    records = [one for one in run.nodes[0]._acceptor.all_held() if one.state is not None]
+    wanted = len([*shard_labels(len(spec.splits), spec.partitions, spec.partitions)])
+    records = [one for one in run.nodes[0]._acceptor.all_entries() if one.state is not None]
     assert len(records) == 1 + wanted > 5
 
 
@@ -140,8 +140,8 @@ def test_a_node_that_leaves_hands_its_jobs_over() -> None:
     run = run_of(60)
     after(run, 1)
     first, second = run.nodes[:2]
-    driver = first.masters._around.driver
-    driver.finish = lambda steps: driver.start(Crew.WRITERS, steps)  # type: ignore[method-assign]
+    driver = first.masters._context.driver
+    driver.finish = lambda steps: driver.start(ThreadGroup.WRITERS, steps)  # type: ignore[method-assign]
     [job] = first.masters._jobs.values()
     job.drop()
     after(run, 0.1)
@@ -215,7 +215,7 @@ def test_for_a_new_master_only_the_outputs_of_listed_nodes_count() -> None:
         node.up = False
     while len(received) < 3:
         after(run, 1)
-    here = bits_of(output.task for message in received for output in message.outputs)
+    here = to_bitmap(output.task for message in received for output in message.outputs)
     assert here
     assert {message.committed_maps for message in received} == {here}
 

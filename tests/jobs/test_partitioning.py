@@ -14,7 +14,7 @@ from map_reduce.jobs.scheduling.partitioning import (
     PARTITIONS_MAX,
     REDUCE_TASK_BYTES_MAX,
     REDUCE_TASK_BYTES_MIN,
-    check_cut,
+    check_partition_count,
     group_partitions,
     partitions_for,
     reduce_tasks_max,
@@ -50,7 +50,7 @@ def test_partitions_are_bounded(splits, slots, input_bytes):
 
 @given(st.integers(0, 1 << 30), st.integers(1, 10**5), st.integers(0, 1 << 50))
 def test_a_cut_made_by_a_client_is_accepted(splits, slots, input_bytes):
-    check_cut(splits, partitions_for(splits, slots, input_bytes))
+    check_partition_count(splits, partitions_for(splits, slots, input_bytes))
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_cut_made_by_a_client_is_accepted(splits, slots, input_bytes):
 )
 def test_a_cut_with_too_many_partitions_or_none_is_refused(splits, partitions):
     with pytest.raises(ProtocolError, match="partitions"):
-        check_cut(splits, partitions)
+        check_partition_count(splits, partitions)
 
 
 def test_few_bytes_are_one_reduce_task_whatever_the_slots():

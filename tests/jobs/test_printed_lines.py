@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import io
 
-from map_reduce.client.task_output import LivePrints, Unrepeated
-from map_reduce.jobs.executor import output
-from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.client.task_output import DuplicateLineFilter, LiveOutput
+from map_reduce.jobs.executor import printed_lines
+from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.messages import GetOutput, WrittenLine
 
 
@@ -14,11 +14,11 @@ def line(place: int, text: str = "", number: int = 0, task: int = 3) -> WrittenL
     return WrittenLine("map", task, 0, number, place, 1.0, text or f"line {place}", True)
 
 
-def read_all(printed: TaskOutputs, job_id: str) -> tuple[list[int], int]:
+def read_all(printed: PrintedLines, job_id: str) -> tuple[list[int], int]:
     """The places of all lines, and how many were cut."""
     places, cut, message, more = [], 0, GetOutput(job_id), True
     while more:
-        answer = printed.told(message)
+        answer = printed.get_lines(message)
         places += [line.place for line in answer.lines]
         cut += answer.cut
         message, more = GetOutput(job_id, answer.upto), answer.more
@@ -26,7 +26,7 @@ def read_all(printed: TaskOutputs, job_id: str) -> tuple[list[int], int]:
 
 
 def test_the_first_lines_and_the_latest_are_kept_and_the_cut_ones_are_counted() -> None:
-    printed = TaskOutputs()
+    printed = PrintedLines()
     for first in range(0, 20_000, 100):
         printed.add("job", [line(place) for place in range(first, first + 100)])
     places, cut = read_all(printed, "job")
@@ -34,14 +34,14 @@ def test_the_first_lines_and_the_latest_are_kept_and_the_cut_ones_are_counted() 
     assert places[:1000] == [*range(1000)]
     assert places[-1000:] == [*range(19_000, 20_000)]
     assert read_all(printed, "another") == ([], 0)
-    upto = printed.told(GetOutput("job", 20_000)).upto
+    upto = printed.get_lines(GetOutput("job", 20_000)).upto
     printed.add("job", [line(20_000)])
-    assert [new.place for new in printed.told(GetOutput("job", upto)).lines] == [20_000]
+    assert [new.place for new in printed.get_lines(GetOutput("job", upto)).lines] == [20_000]
 
 
 def test_the_jobs_that_were_quiet_for_longest_are_forgotten(monkeypatch) -> None:
-    monkeypatch.setattr(output, "JOBS_BYTES_MAX", 10_000)
-    printed = TaskOutputs()
+    monkeypatch.setattr(printed_lines, "JOBS_BYTES_MAX", 10_000)
+    printed = PrintedLines()
     for number in range(100):
         printed.add(f"job {number}", [line(0, "x" * 1000)])
         printed.add("job 0", [line(number)])
@@ -51,14 +51,14 @@ def test_the_jobs_that_were_quiet_for_longest_are_forgotten(monkeypatch) -> None
 
 
 def test_a_long_line_is_cut_and_marked() -> None:
-    printed = TaskOutputs()
+    printed = PrintedLines()
     printed.add("job", [line(0, "x" * 5000)])
-    [kept] = printed.told(GetOutput("job")).lines
+    [kept] = printed.get_lines(GetOutput("job")).lines
     assert kept.text.endswith("x… (1,000 more characters)")
 
 
 def test_lines_that_a_repeated_task_prints_again_are_left_out() -> None:
-    unrepeated = Unrepeated()
+    unrepeated = DuplicateLineFilter()
     assert len(unrepeated.of("job", [line(0, "12:01 reading"), line(1)])) == 2
     again = [line(0, "12:02 reading", 1), line(1, number=1), line(2, "further", 1)]
     assert [new.text for new in unrepeated.of("job", again)] == ["further"]
@@ -67,7 +67,7 @@ def test_lines_that_a_repeated_task_prints_again_are_left_out() -> None:
 
 
 def test_unlabelled_lines_with_other_numbers_are_no_repetitions() -> None:
-    unrepeated = Unrepeated(exact=True)
+    unrepeated = DuplicateLineFilter(exact=True)
     assert unrepeated.of("job", [line(20_000, "total 1")])
     assert not unrepeated.of("job", [line(20_000, "total 1", 1)])
     assert unrepeated.of("job", [line(20_000, "total 2", 1)])
@@ -75,7 +75,7 @@ def test_unlabelled_lines_with_other_numbers_are_no_repetitions() -> None:
 
 def test_lines_are_labelled_and_a_reader_that_stops_gets_no_more() -> None:
     to = io.StringIO()
-    live = LivePrints(to)
+    live = LiveOutput(to)
     live.show("job", [line(0, "hello"), line(1, "there")])
     assert to.getvalue() == "[map 3] hello\n[map 3] there\n"
     to.close()

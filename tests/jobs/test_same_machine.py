@@ -13,10 +13,10 @@ from transport_in_memory import MemoryNetwork, MemoryTransport
 from map_reduce.blocks.disk_store import DiskBlockStore
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.blocks.tiered_store import TieredBlockStore
-from map_reduce.jobs.executor.links import Links
+from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.same_machine import FILE_BYTES_MIN
-from map_reduce.jobs.executor.shuffle import Shuffling
-from map_reduce.jobs.executor.shuffle_service import answers_about_map_outputs, files_of
+from map_reduce.jobs.executor.shuffle import ShuffleClient
+from map_reduce.jobs.executor.shuffle_service import locate_files, shuffle_handlers
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -56,12 +56,12 @@ class TwoNodes:
         self.asked = []
         self.other, self._mine = MemoryTransport(network), MemoryTransport(network)
         self.address = self.other.listen(Address(host, 0))
-        self._answers = answers_about_map_outputs(self.store, self.address)
+        self._answers = shuffle_handlers(self.store, self.address)
         self.other.serve(self._answer)
         me = Member(Address(my_host, 99), 1)
-        self.links = Links()
+        self.links = ShuffleLinks()
         peers = Peers(self._mine, timeout_s=WAIT_S, me=me)
-        self._shuffling = Shuffling(
+        self._shuffling = ShuffleClient(
             peers, MemoryBlockStore(), self.links, lambda order: True, lambda: 0.0
         )
 
@@ -220,7 +220,9 @@ def test_an_output_in_memory_has_no_file(nodes_at):
     nodes = nodes_at()
     source = nodes.keep(0, 10)
     names = GetFiles("job/map/", ("0", "1"))
-    assert files_of(nodes.store, nodes.address, names) == FilePlaces((FilePlace("", 0, 0, 0),) * 2)
+    assert locate_files(nodes.store, nodes.address, names) == FilePlaces(
+        (FilePlace("", 0, 0, 0),) * 2
+    )
     assert nodes.store.bytes_of(source.name) is not None
 
 
@@ -228,8 +230,8 @@ def test_a_node_outside_loopback_names_no_file(nodes_at):
     nodes = nodes_at()
     nodes.keep(0, LARGE)
     names = GetFiles("job/map/", ("0",))
-    assert files_of(nodes.store, nodes.address, names).files[0].path
-    assert files_of(nodes.store, Address("10.0.0.5", 1), names) == FilePlaces(())
+    assert locate_files(nodes.store, nodes.address, names).files[0].path
+    assert locate_files(nodes.store, Address("10.0.0.5", 1), names) == FilePlaces(())
 
 
 def test_no_thread_is_needed_for_what_is_all_in_files(nodes_at):

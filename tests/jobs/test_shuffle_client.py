@@ -27,10 +27,10 @@ from map_reduce.jobs.executor.fetch_window import (
     TIMEOUT_LARGE_S,
     TIMEOUT_S,
 )
-from map_reduce.jobs.executor.links import THREADS_MAX, Links
-from map_reduce.jobs.executor.shuffle import LostSource, Shuffling
+from map_reduce.jobs.executor.links import THREADS_MAX, ShuffleLinks
+from map_reduce.jobs.executor.shuffle import LostSource, ShuffleClient
 from map_reduce.jobs.executor.shuffle_plan import FetchPlan
-from map_reduce.jobs.executor.shuffle_service import ranges_of
+from map_reduce.jobs.executor.shuffle_service import read_ranges
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -88,7 +88,7 @@ class Peer:
             self.may_answer.acquire(timeout=WAIT_S)
         with self._lock:
             self.under_way -= 1
-        reply = ranges_of(self.store, request.body)
+        reply = read_ranges(self.store, request.body)
         return reply if self._twist is None else self._twist(request.body, reply)
 
     def await_requests(self, count):
@@ -109,7 +109,7 @@ class World:
         self._closing = closing
         self.folder = folder
         self.transport = MemoryTransport(self.network)
-        self.links = Links()
+        self.links = ShuffleLinks()
         closing.callback(self.links.close)  # after the transport
         closing.callback(self.transport.close)
         self.unwanted = set()
@@ -119,7 +119,7 @@ class World:
 
     def shuffling_over(self, transport):
         peers = Peers(transport, timeout_s=1, me=ME)
-        return Shuffling(peers, self.store, self.links, self._wants, now_s=lambda: self.seconds)
+        return ShuffleClient(peers, self.store, self.links, self._wants, now_s=lambda: self.seconds)
 
     def _wants(self, order):
         return order.attempt not in self.unwanted
@@ -555,8 +555,8 @@ def test_ranges_are_answered_one_after_another():
         store.adopt_bytes(BlockRef(name, 100, b""), content(name, 100))
     rows = (("1", 90, 10), ("0", 0, 0), ("0", 5, 20))
     zero, one = content("job/map/0", 100), content("job/map/1", 100)
-    assert ranges_of(store, GetRanges("job/map/", rows)) == Ranges(one[90:] + zero[5:25])
-    assert ranges_of(store, GetRanges("job/map/", ())) == Ranges(b"")
+    assert read_ranges(store, GetRanges("job/map/", rows)) == Ranges(one[90:] + zero[5:25])
+    assert read_ranges(store, GetRanges("job/map/", ())) == Ranges(b"")
     missing = GetRanges("job/map/", (("0", 0, 1), ("2", 0, 1)))
-    assert ranges_of(store, missing) == NoBlock("job/map/2")
-    assert ranges_of(store, GetRanges("", (("job/map/0", 91, 10),))) == NoBlock("job/map/0")
+    assert read_ranges(store, missing) == NoBlock("job/map/2")
+    assert read_ranges(store, GetRanges("", (("job/map/0", 91, 10),))) == NoBlock("job/map/0")

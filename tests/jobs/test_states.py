@@ -10,22 +10,22 @@ from map_reduce.jobs.scheduling.states import (
     JobStep,
     TaskState,
     TaskStep,
-    after,
+    next_state,
 )
 from map_reduce.messages import Progress
 
 
 def test_a_step_leads_where_the_table_says():
-    assert after(JOB_TRANSITIONS, JobPhase.MAP, JobStep.ALL_MAPPED) is JobPhase.REDUCE
+    assert next_state(JOB_TRANSITIONS, JobPhase.MAP, JobStep.ALL_MAPPED) is JobPhase.REDUCE
 
 
 def test_an_illegal_step_names_state_and_step():
     with pytest.raises(AssertionError, match=r"output_lost .* committed"):
-        after(FINAL_TASK_TRANSITIONS, TaskState.COMMITTED, TaskStep.OUTPUT_LOST)
+        next_state(FINAL_TASK_TRANSITIONS, TaskState.COMMITTED, TaskStep.OUTPUT_LOST)
 
 
 def test_only_map_tasks_can_lose_what_was_committed():
-    lost = after(MAP_TASK_TRANSITIONS, TaskState.COMMITTED, TaskStep.OUTPUT_LOST)
+    lost = next_state(MAP_TASK_TRANSITIONS, TaskState.COMMITTED, TaskStep.OUTPUT_LOST)
     assert lost is TaskState.PENDING
     assert not FINAL_TASK_TRANSITIONS[TaskState.COMMITTED]
 

@@ -18,9 +18,9 @@ from map_reduce.jobs.scheduling.stored import (
     decode_parts,
     encode_parts,
     final_shard,
-    labels,
     map_shard,
     maps_per_shard,
+    shard_labels,
 )
 from map_reduce.messages import BlockRef, Counts, Failure, OutputPart, Progress, Tally
 from map_reduce.messages.identifiers import Address, Member
@@ -74,7 +74,7 @@ def test_every_task_is_in_one_of_the_shards_that_are_named(maps, finals, partiti
     size = maps_per_shard(partitions)
     used = {map_shard(task // size) for task in range(maps)}
     used |= {final_shard(task // FINALS_PER_SHARD) for task in range(finals)}
-    named = list(labels(maps, finals, partitions))
+    named = list(shard_labels(maps, finals, partitions))
     assert set(named) == used
     assert len(named) == len(used)
     assert size == 1 or size * partitions <= CELLS_PER_SHARD

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pytest
 from scheduling_fakes import job, member, scheduler_of
 
-from map_reduce.execution.work_stealing import LOOK_AFTER_S, is_heavy
+from map_reduce.execution.work_stealing import FIRST_CHECK_S, should_give_back
 from map_reduce.jobs.scheduling.effects import Commit, Finish, Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
 from map_reduce.messages import (
@@ -152,7 +152,7 @@ class Cluster:
         ends_s = [*itertools.accumulate(records[first:last], initial=self.now_s)][1:]
         run = self._runs[start.attempt] = Run(start, self.now_s, ends_s, first)
         self.later(sum(records[first:last]), self._finish, run)
-        self.later(LOOK_AFTER_S + 0.001, self._look, run)
+        self.later(FIRST_CHECK_S + 0.001, self._look, run)
 
     def _look(self, run):
         if run.rest is not None or not run.ends_s or self.now_s >= run.ends_s[-1]:
@@ -161,7 +161,7 @@ class Cluster:
         left = len(run.ends_s) - begun
         spent_s = self.now_s - run.began_s
         at_hand_s = self.now_s - [run.began_s, *run.ends_s][begun - 1]
-        if not is_heavy(spent_s, begun, left, run.start.work.patience_s, at_hand_s):
+        if not should_give_back(spent_s, begun, left, run.start.work.patience_s, at_hand_s):
             self.later(LOOKS_S, self._look, run)
             return
         del run.ends_s[begun:]

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.task_report import tasks_of
+from map_reduce.jobs.scheduling.task_report import describe_tasks
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
-from map_reduce.jobs.scheduling.timeline import TimelineKeeper
+from map_reduce.jobs.scheduling.timeline import TimelineRecorder
 from map_reduce.messages import AttemptId, Span, Timeline
 
 NODE = NodeState(member(1), slots=2, reader=True, heard_s=0.0)
@@ -26,7 +26,7 @@ def attempts_of(timeline: Timeline) -> int:
 
 
 def test_attempts_are_shown_one_by_one_while_they_are_few() -> None:
-    keeper = TimelineKeeper(10.0)
+    keeper = TimelineRecorder(10.0)
     keeper.ended(attempt(10.0), "map", 11.0)
     keeper.ended(attempt(11.0), "failed", 11.5)
     timeline = keeper.snapshot([attempt(10.0, slot=1)], 12.0)
@@ -42,7 +42,7 @@ def test_attempts_are_shown_one_by_one_while_they_are_few() -> None:
 
 
 def test_many_short_attempts_become_few_spans_and_none_is_forgotten() -> None:
-    keeper = TimelineKeeper(0.0, spans_max=50, lanes_max=4)
+    keeper = TimelineRecorder(0.0, spans_max=50, lanes_max=4)
     kinds = ("map", "map", "failed", "stopped")
     for number in range(10_000):
         begun_s = number * 0.5
@@ -56,7 +56,7 @@ def test_many_short_attempts_become_few_spans_and_none_is_forgotten() -> None:
 
 
 def test_a_long_attempt_stands_out_from_short_ones() -> None:
-    keeper = TimelineKeeper(0.0, spans_max=20, lanes_max=1)
+    keeper = TimelineRecorder(0.0, spans_max=20, lanes_max=1)
     now_s = 0.0
     for number in range(200):
         took_s = 30.0 if number == 100 else 0.1
@@ -67,7 +67,7 @@ def test_a_long_attempt_stands_out_from_short_ones() -> None:
 
 
 def test_marks_become_fewer_where_a_job_is_long() -> None:
-    keeper = TimelineKeeper(0.0, marks_max=20)
+    keeper = TimelineRecorder(0.0, marks_max=20)
     for tenths in range(10_000):
         if tenths / 10 >= keeper.next_mark_s:
             keeper.mark(tenths / 10, tenths, tenths, 0, 1)
@@ -82,7 +82,7 @@ def test_slots_of_a_job_are_used_one_after_another() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), member(2), slots=3)
     cluster.settle()
-    timeline = tasks_of(cluster.scheduler, cluster.now_s).timeline
+    timeline = describe_tasks(cluster.scheduler, cluster.now_s).timeline
     assert {lane.slot for lane in timeline.lanes} == {0, 1, 2}
     assert len(timeline.lanes) == 6
     for number in range(6):
@@ -98,7 +98,7 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), slots=2)
     cluster.take_all()
-    timeline = tasks_of(cluster.scheduler, cluster.now_s + 1.0)
+    timeline = describe_tasks(cluster.scheduler, cluster.now_s + 1.0)
     assert timeline.waits_for == "all slots are busy"
     assert timeline.waiting + len(cluster.scheduler.attempts) == 40
     assert {slow.why for slow in timeline.slow} <= {
@@ -109,7 +109,7 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
 
 
 def test_a_brief_one_is_small_and_forgets_no_attempt() -> None:
-    keeper = TimelineKeeper(0.0)
+    keeper = TimelineRecorder(0.0)
     for number in range(3000):
         keeper.ended(attempt(number * 0.1, number % 150), "map", number * 0.1 + 5.0)
         keeper.mark(number * 0.1, number, number, 0, 1)

@@ -11,9 +11,9 @@ import pytest
 
 from map_reduce.errors import ClusterError, NotListening
 from map_reduce.jobs.master import watcher
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.context import Surroundings
-from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
@@ -35,7 +35,7 @@ from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
-from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
+from map_reduce.records.steps import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.transport.effects import Ask
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))
@@ -79,7 +79,7 @@ class World:
             submitted_at_s=0.0,
         )
         self.spec = msgspec.msgpack.encode(spec)
-        around = Surroundings(
+        around = MasterContext(
             me=Me(),
             clock=self,
             nodes=lambda: tuple(NodeSlots(member, 1) for member in NODES),
@@ -87,12 +87,12 @@ class World:
             orders=None,
             driver=self,
             lease_s=LEASE_S,
-            leases=Leases(LEASE_S),
+            leases=LeasePolicy(LEASE_S),
             attempts_max=3,
             task_timeout_s=60.0,
             backups=False,
             node_silence_s_max=10.0,
-            changes=Changes(),
+            changes=ChangeListeners(),
             note_past=self.past.append,
             final_value=lambda job_id: self.final,
         )
@@ -139,12 +139,12 @@ class World:
                 case ReadRecord() | ChangeRecord() if not self.readable:
                     error = ClusterError("too few replicas")
                 case ReadRecord(record) if self.deleted:
-                    answer = msgspec.structs.replace(record.at_birth, deleted=True)
-                case FindSilent():
+                    answer = msgspec.structs.replace(record.initial_state, deleted=True)
+                case FindSilentMembers():
                     answer = (OTHER.address,)
                 case ReadRecord(record):
                     answer = msgspec.structs.replace(
-                        record.at_birth, value=self.lease.encode(), version=self.version
+                        record.initial_state, value=self.lease.encode(), version=self.version
                     )
                 case ChangeRecord(_, change):
                     self.lease = Lease.decode(change(self.lease.encode()))

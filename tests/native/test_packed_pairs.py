@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from map_reduce.execution.shuffle.keys import PRIMES, hashes_of, partitions_of
+from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, hash_keys
 from map_reduce.util import native
 
 loops: Any = native.compiled
@@ -136,7 +136,7 @@ def test_thousands_are_sorted_however_many_bits_of_their_keys_differ(bits, form)
 @given(lists_of_pairs, st.integers(1, 300))
 def test_they_are_dealt_out_as_other_keys_are(pairs, partitions):
     made = held(pairs)
-    homes = partitions_of(hashes_of([key for key, _ in pairs], True), partitions)
+    homes = assign_partitions(hash_keys([key for key, _ in pairs], True), partitions)
     first = 0
     for partition, count in enumerate(made.deal(partitions, PRIMES[0])):
         expected = [pair for pair, home in zip(pairs, homes, strict=True) if home == partition]

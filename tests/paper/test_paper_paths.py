@@ -6,7 +6,7 @@ from math import log2
 
 import pytest
 
-from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.fingers import FingerTable
 from simulation.figures.paths import distribution, paths
 
 TOLERANCE = 0.25
@@ -26,7 +26,7 @@ def test_a_list_of_sixteen_saves_two_members() -> None:
 
 
 def test_without_fingers_paths_are_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Fingers, "members", lambda self: ())
+    monkeypatch.setattr(FingerTable, "members", lambda self: ())
     (mean,) = paths([128], [4], 100, seed=1).column("mean")
     assert float(mean) > log2(128) / 2 + 4
 

@@ -177,7 +177,7 @@ def test_options_that_cannot_be_sent_are_left_out(monkeypatch):
     options = {"formatter": sys._getframe(), "precision": 3}
     numpy = types.SimpleNamespace(get_printoptions=lambda: options, geterr=dict)
     monkeypatch.setitem(sys.modules, "numpy", numpy)
-    assert process_settings.settings_taken()["numpy"] == ({}, {"precision": 3})
+    assert process_settings.capture_settings()["numpy"] == ({}, {"precision": 3})
 
 
 def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
@@ -197,7 +197,7 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
 def test_a_setting_that_needs_a_missing_package_is_left_out():
     filters = {"log filter 0": b"conly_there\npay\n."}
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
-    told = {**process_settings.settings_taken(), "logging": {"disabled": 0, "loggers": lonely}}
+    told = {**process_settings.capture_settings(), "logging": {"disabled": 0, "loggers": lonely}}
     with pytest.warns(UserWarning, match="log filter 0 is not as .* No module named 'only_there'"):
         process_settings.apply_remaining_settings(told)
     assert logging.getLogger("lonely").filters == []

@@ -13,9 +13,9 @@ from map_reduce.shipping.functions import pickle_functions
 
 WORKER = """
 import pickle, sys
-from map_reduce.pickling import HERE
+from map_reduce.pickling import PROCESS
 
-HERE.be_a_worker()
+PROCESS.become_worker()
 jobs = pickle.load(sys.stdin.buffer)
 pickle.dump([pickle.loads(job)[0](0, 0) for job in jobs], sys.stdout.buffer)
 """

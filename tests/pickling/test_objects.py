@@ -254,14 +254,14 @@ def test_an_installed_object_whose_parts_cannot_be_loaded_stays_the_same(monkeyp
     context.digits, shared[0] = 15, 15
     assert pickle.loads(pickled) is context
     assert (context.digits, shared) == (15, [15])  # results change nothing in the script
-    monkeypatch.setattr(process_state.HERE, "is_worker", True)
+    monkeypatch.setattr(process_state.PROCESS, "is_worker", True)
     assert pickle.loads(pickled) is context
     assert (context.digits, context.shared, context.pi) == (40, [40], pi)
     assert context.shared is shared
 
 
 def test_a_missing_file_beside_the_script_is_explained_on_a_cluster():
-    here = process_state.Here()
+    here = process_state.ProcessState()
     missing = FileNotFoundError(2, "No such file or directory", "data/a.csv")
     assert "data/a.csv is looked for in the folder of this node" in here.explain(missing)
     assert here.explain(FileNotFoundError(2, "No such file or directory", "/data/a.csv")) == ""

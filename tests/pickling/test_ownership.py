@@ -20,14 +20,14 @@ from map_reduce.pickling import ownership
     "module", [re, itertools, sys, pytest, cloudpickle, pickling, types, sqlite3, None, "x"]
 )
 def test_modules_that_every_node_has_are_not_the_users_own(module):
-    assert not ownership.is_own(module)
+    assert not ownership.is_user_module(module)
 
 
 def test_modules_of_the_script_are_the_users_own(monkeypatch):
     monkeypatch.setitem(sys.modules, "__mp_main__", sys.modules["__main__"])
-    assert ownership.is_own(sys.modules[__name__])
-    assert ownership.is_own(sys.modules["__main__"])
-    assert ownership.is_own(types.ModuleType("made"))
+    assert ownership.is_user_module(sys.modules[__name__])
+    assert ownership.is_user_module(sys.modules["__main__"])
+    assert ownership.is_user_module(types.ModuleType("made"))
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_modules_of_the_script_are_the_users_own(monkeypatch):
 def test_by_its_file(name, file, own):
     module = types.ModuleType(name)
     module.__file__ = file
-    assert ownership.is_own(module) is own
+    assert ownership.is_user_module(module) is own
 
 
 def install(folder: Path, name: str) -> types.ModuleType:
@@ -68,20 +68,20 @@ def test_modules_that_pip_installed_elsewhere_are_not_the_users_own(tmp_path, mo
     project = tmp_path / "project"
     monkeypatch.setattr(ownership, "_project_folder", lambda: f"{project}/")
     for folder in ("libraries", "site-packages"):
-        assert not ownership.is_own(install(tmp_path / folder, "installed"))
-    assert ownership.is_own(install(project / "vendor", "brought"))
+        assert not ownership.is_user_module(install(tmp_path / folder, "installed"))
+    assert ownership.is_user_module(install(project / "vendor", "brought"))
     compiled = install(project / "compiled", "compiled")
     (project / "compiled" / "compiled" / f"fast{ownership.EXTENSION_SUFFIXES[0]}").write_text("")
-    assert not ownership.is_own(compiled)
+    assert not ownership.is_user_module(compiled)
     beside = types.ModuleType("beside")
     beside.__file__ = str(tmp_path / "libraries" / "beside.py")
-    assert ownership.is_own(beside)
+    assert ownership.is_user_module(beside)
 
 
 def test_modules_made_at_run_time_belong_to_their_package():
-    assert not ownership.is_own(types.ModuleType("pytest.moves"))
+    assert not ownership.is_user_module(types.ModuleType("pytest.moves"))
     made = types.ModuleType(f"{__name__}.moves")
-    assert ownership.is_own(made)
+    assert ownership.is_user_module(made)
 
 
 def test_a_tool_of_python_is_not_the_script(tmp_path, monkeypatch):

@@ -16,9 +16,9 @@ import psutil
 import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.client.inputs.splitter import Cut, Cutter
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter
 from map_reduce.errors import (
@@ -30,11 +30,11 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
 )
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Csv, JsonArray
 from map_reduce.job import Job, Options
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.long_poll import HOLDS_MAX, Holds
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.long_poll import HOLDS_MAX, LongPolls
 from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
@@ -107,8 +107,8 @@ def at_most(mib: int) -> Iterator[None]:
 
 def read(source: Any) -> None:
     """Read an input as one worker process does."""
-    for split in file_plan(read_input(source), 1).splits:
-        for _ in batches_of(split, None):
+    for split in plan_file_splits(describe_input(source), 1).splits:
+        for _ in read_batches(split, None):
             pass
 
 
@@ -156,8 +156,8 @@ def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
 ) -> None:
     size = 1 << 26
     file = FileText("/data/a-folder/a-file.csv", 0, size, 0, size, 1 << 60, TextFormat())
-    many = Cut((file,) * 1_000_000, (), 0)
-    monkeypatch.setattr(Cutter, "split", lambda self, sources: many)
+    many = SplitInput((file,) * 1_000_000, (), 0)
+    monkeypatch.setattr(InputSplitter, "split", lambda self, sources: many)
     with at_most(500), pytest.raises(InputError, match="1000000 files and splits takes"):
         server.startup(["a"], same, first)
 
@@ -178,7 +178,7 @@ def test_a_row_of_csv_without_an_end(tmp_path: Path, line: str, size: int) -> No
 def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', "a line\n", ROW_BYTES_MAX + (9 << 20))
     with at_most(300), pytest.raises(InputUnreadableError, match="without an end in 64 MiB"):
-        for _ in file_blocks(read_input(Csv(path)), 1):
+        for _ in read_file_blocks(describe_input(Csv(path)), 1):
             pass
 
 
@@ -256,7 +256,9 @@ def test_more_connections_than_a_node_keeps() -> None:
 
 @pytest.mark.timeout(20)
 def test_more_clients_than_can_wait_at_a_node() -> None:
-    holds = Holds(Changes(), lambda message: False, lambda name: False, holds_max=HOLDS_MAX)
+    holds = LongPolls(
+        ChangeListeners(), lambda message: False, lambda name: False, holds_max=HOLDS_MAX
+    )
     question = Request("", None, GetJob("a job", hold_s=1.0))
     with in_use_at_most(20):
         held = [holds.to_hold(question) for _ in range(10 * HOLDS_MAX)]

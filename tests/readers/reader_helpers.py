@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from map_reduce.client.inputs import file_splits, line_boundaries
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
-from map_reduce.execution.batches import batches_of
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.readers import split_reader
@@ -27,12 +27,12 @@ def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None
 
 def records_of(splits: Any, **how: Any) -> Iterator[tuple[int, Any]]:
     for split, block in splits:
-        for batch in batches_of(split, block, **how):
+        for batch in read_batches(split, block, **how):
             yield from zip(batch.keys, batch.values, strict=True)
 
 
 def blocks(files: Any, folder: Path) -> Iterator[tuple[Split, Path]]:
-    for number, block in enumerate(file_blocks(files, 2)):
+    for number, block in enumerate(read_file_blocks(files, 2)):
         path = folder / f"block{number}"
         path.write_bytes(block.data)
         ref = BlockRef(path.name, len(block.data), b"")
@@ -41,8 +41,8 @@ def blocks(files: Any, folder: Path) -> Iterator[tuple[Split, Path]]:
 
 def records(files: Files, folder: Path) -> list[tuple[int, Any]]:
     """Return the records of files, and check that splits of files and blocks give the same."""
-    source: Any = read_input(files)
-    found = list(records_of((split, None) for split in file_plan(source, 2).splits))
+    source: Any = describe_input(files)
+    found = list(records_of((split, None) for split in plan_file_splits(source, 2).splits))
     assert list(records_of(blocks(source, folder))) == found
     return found
 

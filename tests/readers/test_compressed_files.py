@@ -19,13 +19,13 @@ import pytest
 from reader_helpers import line_records
 
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution.batches import Unread, batches_of, name_of
+from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
-from map_reduce.readers.storage.compression import packing_of
+from map_reduce.readers.storage.compression import detect_packing
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -76,7 +76,7 @@ def test_compression_is_detected_whatever_the_file_name(
 
 @pytest.mark.parametrize("text", [b"BZh", b"BZhang, 1\n", b"PK\n", b"]\n", b"\x1f\n", b"Rar\n"])
 def test_text_that_begins_like_an_archive(text: bytes) -> None:
-    assert packing_of(text, "/f") == ""
+    assert detect_packing(text, "/f") == ""
 
 
 @pytest.mark.parametrize("packing", PACKERS)
@@ -85,12 +85,12 @@ def test_damage_is_named(tmp_path: Path, packing: str, damage: str) -> None:
     packed = PACKERS[packing](os.urandom(3000).hex().encode())
     path = tmp_path / "a.log"
     path.write_bytes(packed[:-100] if damage == "cut" else packed[:200] + bytes(200) + packed[400:])
-    file_input = read_input(path)
+    file_input = describe_input(path)
     with pytest.raises(InputUnreadableError, match=r"/a\.log' is a damaged \w+ file"):
-        list(file_blocks(file_input, 2))
-    [split] = file_plan(file_input, 2).splits
+        list(read_file_blocks(file_input, 2))
+    [split] = plan_file_splits(file_input, 2).splits
     with pytest.raises(InputUnreadableError, match=r"/a\.log' is a damaged \w+ file"):
-        list(batches_of(split, None, keep_bad=False))
+        list(read_batches(split, None, keep_bad=False))
 
 
 @pytest.mark.parametrize("packing", ["gzip", "xz", "lz4"])  # the others pack large blocks
@@ -99,9 +99,9 @@ def test_lines_before_the_damage_in_a_file_are_read(tmp_path: Path, packing: str
     packed = PACKERS[packing]("\n".join(lines).encode())
     path = tmp_path / "a.log"
     path.write_bytes(packed[: len(packed) // 2])
-    [split] = file_plan(read_input(path), 2).splits
-    *read, unread = [v for batch in batches_of(split, None, keep_bad=True) for v in batch.values]
-    assert type(unread) is Unread
+    [split] = plan_file_splits(describe_input(path), 2).splits
+    *read, unread = [v for batch in read_batches(split, None, keep_bad=True) for v in batch.values]
+    assert type(unread) is UnreadableInput
     assert read == lines[: len(read)]
     assert len(read) > 400
 
@@ -118,8 +118,8 @@ def test_members_of_archives(tmp_path: Path, pack: Callable[[dict[str, bytes]], 
     }
     path.write_bytes(pack(members))
     assert line_records(path) == [(0, "one"), (1, "two"), (0, "three")]
-    [split] = file_plan(read_input(path), 2).splits
-    found = [(batch, name_of(split, batch, 0)) for batch in batches_of(split, None)]
+    [split] = plan_file_splits(describe_input(path), 2).splits
+    found = [(batch, describe_record(split, batch, 0)) for batch in read_batches(split, None)]
     assert [name for _, name in found] == [
         f"line 0 of {path}/jan/a.log",
         f"line 0 of {path}/feb.log.gz",
@@ -144,7 +144,7 @@ def test_a_member_of_a_zip_that_cannot_be_unpacked_is_one_unreadable_file(
         line_records(path)
     [found] = values_of(path)
     assert [value for _, value in found if type(value) is str] == ["one", "three"]
-    [unread] = [value for _, value in found if type(value) is Unread]
+    [unread] = [value for _, value in found if type(value) is UnreadableInput]
     assert says in unread.reason
 
 
@@ -210,13 +210,13 @@ def test_a_file_compressed_too_many_times_is_refused(tmp_path: Path) -> None:
 def test_an_unreadable_rest_is_one_record_if_bad_records_are_kept(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(gzip.compress(b"one\ntwo\n")[:-8])
-    [split] = file_plan(read_input(path), 2).splits
-    found = list(batches_of(split, None, keep_bad=True))
+    [split] = plan_file_splits(describe_input(path), 2).splits
+    found = list(read_batches(split, None, keep_bad=True))
     values = [value for batch in found for value in batch.values]
     assert values[:-1] in ([], ["one", "two"])
-    assert type(values[-1]) is Unread
+    assert type(values[-1]) is UnreadableInput
     assert "damaged gzip file" in values[-1].reason
-    assert str(path) in name_of(split, found[-1], len(found[-1].values) - 1)
+    assert str(path) in describe_record(split, found[-1], len(found[-1].values) - 1)
 
 
 LINES = [f"{number} " + "x" * (number * 7919 % 90) for number in range(20_000)]
@@ -235,10 +235,10 @@ def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:
     return [
         [
             pair
-            for batch in batches_of(split, None, keep_bad=True)
+            for batch in read_batches(split, None, keep_bad=True)
             for pair in zip(batch.keys, batch.values, strict=True)
         ]
-        for split in file_plan(read_input(path), processes).splits
+        for split in plan_file_splits(describe_input(path), processes).splits
     ]
 
 
@@ -301,11 +301,11 @@ def test_damage_is_found_where_pythons_own_module_finds_it(
     assert found == slowly
     quarter = len(LINES) // 4
     assert found[:quarter] == list(enumerate(LINES))[:quarter]
-    assert type(found[-1][1]) is Unread
+    assert type(found[-1][1]) is UnreadableInput
 
 
 def test_a_split_of_an_older_job_that_names_its_compression_is_read(tmp_path: Path) -> None:
     path = tmp_path / "a.gz"
     path.write_bytes(gzip.compress(b"one\n"))
-    [split] = file_plan(read_input(path), 2).splits
+    [split] = plan_file_splits(describe_input(path), 2).splits
     assert split.format == TextFormat()  # type: ignore[union-attr]

@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, shrink
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
-from map_reduce.execution.batches import Unread, batches_of, name_of
+from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers import csv_rows
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Undecodable
 
 pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
@@ -113,7 +113,7 @@ def test_a_large_table_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     shrink(monkeypatch, 100, 30)
     path = tmp_path / "a.csv"
     path.write_text("name,text\n" + 'ann,"one\n\ntwo, ""three"""\n' * 50)
-    splits = file_plan(read_input(Csv(path)), 2).splits  # type: ignore[arg-type]
+    splits = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
     assert len(splits) > 8
     assert records(Csv(path), tmp_path) == [
         (1 + 3 * row, {"name": "ann", "text": 'one\n\ntwo, "three"'}) for row in range(50)
@@ -267,15 +267,15 @@ def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: typ
     path.write_bytes(
         b'a,b\n1,2\n1,\xff\n1,2,3\n3,4\n' if kind is Csv else b'\n{"a": 1}\n"\xff"\n{"a"\n2\n'
     )  # fmt: skip
-    [split] = file_plan(read_input(kind(path)), 2).splits  # type: ignore[arg-type]
-    [batch] = batches_of(split, None, keep_bad=True)
+    [split] = plan_file_splits(describe_input(kind(path)), 2).splits  # type: ignore[arg-type]
+    [batch] = read_batches(split, None, keep_bad=True)
     assert list(batch.keys) == [1, 2, 3, 4]
     assert [type(value) is Undecodable for value in batch.values] == [False, True, True, False]
-    assert name_of(split, batch, 2) == f"line 3 of {path}"
+    assert describe_record(split, batch, 2) == f"line 3 of {path}"
     path.write_text('a,b\n1,2\n1,"2\n3,4\n')
-    [split] = file_plan(read_input(Csv(path)), 2).splits  # type: ignore[arg-type]
-    *_, last = batches_of(split, None, keep_bad=True)
-    assert type(last.values[-1]) is Unread
+    [split] = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
+    *_, last = read_batches(split, None, keep_bad=True)
+    assert type(last.values[-1]) is UnreadableInput
 
 
 @pytest.mark.parametrize(
@@ -289,4 +289,4 @@ def test_invalid_arguments_are_refused(how: dict[str, Any]) -> None:
 
 def test_a_node_says_that_it_is_too_old_for_a_kind() -> None:
     with pytest.raises(ClusterError, match=r"records of the kind 'newer'.*Update the nodes"):
-        kind_of(TextFormat(rows=Rows("newer")))
+        get_record_kind(TextFormat(rows=Rows("newer")))

@@ -21,11 +21,11 @@ from loopback_only import loopback_only
 from pyarrow import feather, parquet
 from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
 
-from map_reduce.client.inputs.describe import read_input, read_inputs
-from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input, describe_inputs
+from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Csv, Files, Parquet, WholeFiles
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
@@ -111,13 +111,15 @@ def with_folders(request: pytest.FixtureRequest) -> Place:
 
 def values(data: Any) -> list[Any]:
     """The records that map would get."""
-    files = read_input(data)
+    files = describe_input(data)
     assert isinstance(files, FileInput)
     if files.pipes:
-        blocks = [block for block in file_blocks(files, 2) if isinstance(block, TextBlock)]
+        blocks = [block for block in read_file_blocks(files, 2) if isinstance(block, TextBlock)]
         return [value for block in blocks for _, value, *_ in block.records(1 << 20)]
-    splits = file_plan(files, 2).splits
-    return [value for split in splits for part in batches_of(split, None) for value in part.values]
+    splits = plan_file_splits(files, 2).splits
+    return [
+        value for split in splits for part in read_batches(split, None) for value in part.values
+    ]
 
 
 def table(number: int, write: Any = parquet.write_table) -> bytes:
@@ -245,7 +247,7 @@ def test_links_and_relative_paths_into_a_versioned_table(
     monkeypatch.chdir(tmp_path / "t/y=1")
     for path in (".", "*.parquet", "../../latest", "../../*.parquet"):
         with pytest.raises(InputUnreadableError, match="is a Delta table"):
-            read_input(Parquet(path))
+            describe_input(Parquet(path))
 
 
 def test_named_files_must_be_of_one_version(disk: Place) -> None:
@@ -493,7 +495,7 @@ def test_links_get_the_credentials_of_the_pattern(web: ScriptedServer) -> None:
     web.answers["logs/a.log?token=t"] = 200, b"a", {}
     pattern = f"http://ann:word@{web.host}/logs/*.log?token=t"  # pragma: allowlist secret
     assert values(pattern) == ["a"]
-    assert read_input(pattern).paths == (pattern.replace("*", "a"),)
+    assert describe_input(pattern).paths == (pattern.replace("*", "a"),)
 
 
 def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
@@ -516,9 +518,9 @@ def test_different_addresses_have_different_names(web: ScriptedServer) -> None:
     web.files["export"] = b"x"
     addresses = [web.address(f"export{query}") for query in ("", "?day=1", "?day=2")]
     addresses += [f"http://{user}:word@{web.host}/export" for user in ("ann", "bob")]
-    inputs: Any = read_inputs([Files(*addresses[:2]), *map(Files, addresses[2:])])
+    inputs: Any = describe_inputs([Files(*addresses[:2]), *map(Files, addresses[2:])])
     names = [files.name_of(path) for files in inputs for path in files.paths]
     assert len(set(names)) == len(addresses)
     assert not any("day" in name or "word" in name for name in names)
-    alone: Any = read_input(addresses[2])
+    alone: Any = describe_input(addresses[2])
     assert alone.name_of(addresses[2]) == names[2]

@@ -13,13 +13,13 @@ from loopback_only import loopback_only
 from store_servers import nothing_kept
 
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.results import object_store
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, OutputError
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Files
 from map_reduce.readers.storage import connections, range_reader
 
@@ -53,23 +53,23 @@ def test_files_are_found_cut_and_read(
 ) -> None:
     import fsspec
 
-    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)
     files.pipe_file("books/logs/b.txt", b"one\ntwo\n")
-    source: Any = read_input(Files("gs://books/logs/*.txt", storage_options=storage_options))
-    splits = file_plan(source, 2).splits
+    source: Any = describe_input(Files("gs://books/logs/*.txt", storage_options=storage_options))
+    splits = plan_file_splits(source, 2).splits
     assert len(splits) > 4
     found = [
         pair
         for split in splits
-        for batch in batches_of(split, None)
+        for batch in read_batches(split, None)
         for pair in zip(batch.keys, batch.values, strict=True)
     ]
     assert found == [*enumerate(LINES), (0, "one"), (1, "two")]
     with pytest.raises(InputMissingError, match=r"no file 'gs://books/c\.txt'"):
-        read_input(Files("gs://books/c.txt", storage_options=storage_options))
+        describe_input(Files("gs://books/c.txt", storage_options=storage_options))
 
 
 def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
@@ -83,9 +83,9 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
     files = fsspec.filesystem(
         "gs", **storage_options, skip_instance_cache=True, use_listings_cache=False
     )
-    saved = save(parts(), place_of("gs://books/out", storage_options), "text")
+    saved = save(parts(), open_destination("gs://books/out", storage_options), "text")
     assert saved == ["gs://books/out/part-00000.txt", "gs://books/out/part-00001.txt"]
     assert files.cat_file("books/out/part-00000.txt") == b"a\t1\n"
     assert files.size("books/out/part-00001.txt") == object_store.PIECE_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
-        place_of("gs://books/out", storage_options).check()
+        open_destination("gs://books/out", storage_options).check()

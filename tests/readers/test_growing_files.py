@@ -13,11 +13,11 @@ import pytest
 from reader_helpers import records_of, shrink
 
 from map_reduce.client.inputs import growing_files
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import FilePlan, file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import FilePlan, plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError
 from map_reduce.files import Files
-from map_reduce.server.shared_files import sees
+from map_reduce.server.shared_files import sees_file
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def plan_of(path: Path) -> FilePlan:
-    return file_plan(read_input(path), 2)
+    return plan_file_splits(describe_input(path), 2)
 
 
 def lines_of(plan: FilePlan) -> list[str]:
@@ -41,7 +41,7 @@ def test_lines_appended_later_are_read_by_the_next_job(log: Path) -> None:
     assert len(plan.splits) > 3
     with log.open("a") as file:
         file.write("GET /new 200\n" * 9)
-    assert all(map(sees, plan.stamps)), "nodes still see the file that was cut"
+    assert all(map(sees_file, plan.stamps)), "nodes still see the file that was cut"
     assert lines_of(plan) == ["GET /page 200"] * 10
     assert len(lines_of(plan_of(log))) == 19
 
@@ -131,7 +131,7 @@ def test_a_line_that_another_program_has_begun_is_for_the_next_job(
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         assert writer.stdout.readline() == b"ready\n"
-        plan = file_plan(read_input(files), 2)  # type: ignore[arg-type]
+        plan = plan_file_splits(describe_input(files), 2)  # type: ignore[arg-type]
         writer.communicate(b"\n")
     assert lines_of(plan) == ["GET /page 200"]
     with log.open("ab") as file:
@@ -139,11 +139,11 @@ def test_a_line_that_another_program_has_begun_is_for_the_next_job(
         assert lines_of(plan) == ["GET /page 200"]
         file.write("GET".encode(encoding))
         file.flush()
-        plan = file_plan(read_input(files), 2)  # type: ignore[arg-type]
+        plan = plan_file_splits(describe_input(files), 2)  # type: ignore[arg-type]
     assert lines_of(plan) == ["GET /page 200", "GET /page 200", "GET"], "it is our own"
 
 
 def test_the_last_line_of_a_file_at_rest_needs_no_end(log: Path) -> None:
     log.write_text("one\ntwo")
     assert lines_of(plan_of(log)) == ["one", "two"]
-    assert [block.data for block in file_blocks(read_input(log), 2)] == [b"one\n", b"two"]  # type: ignore[union-attr]
+    assert [block.data for block in read_file_blocks(describe_input(log), 2)] == [b"one\n", b"two"]  # type: ignore[union-attr]

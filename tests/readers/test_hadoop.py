@@ -22,9 +22,9 @@ from store_servers import nothing_kept
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.readers.storage import file_systems, time_limits
@@ -98,7 +98,7 @@ def here() -> Iterator[ServerInterface]:
 
 def read(address: str) -> Iterator[str]:
     """The lines of a file, read here, part by part."""
-    splits = file_plan(read_input(address), 2).splits  # type: ignore[arg-type]
+    splits = plan_file_splits(describe_input(address), 2).splits  # type: ignore[arg-type]
     return (line for _, line in records_of((split, None) for split in splits))
 
 
@@ -135,7 +135,7 @@ def test_a_path_that_cannot_be_read_is_named(
         ("names", InputUnreadableError, r"is a folder; .* pass '.*/names/\*'"),
     ):
         with pytest.raises(error, match=says):
-            read_input(f"{root}/{path}")
+            describe_input(f"{root}/{path}")
     monkeypatch.setenv("HADOOP_USER_NAME", "somebody")
     with pytest.raises(InputUnreadableError, match=r"no access to .*: Permission denied: user="):
         next(read(f"{root}/closed/a.txt"))
@@ -144,7 +144,7 @@ def test_a_path_that_cannot_be_read_is_named(
 def test_a_node_that_ends_while_its_file_is_read(
     root: str, server: Hadoop, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", len(WORDS) // 4)
+    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()
@@ -185,9 +185,9 @@ def test_results_appear_together(root: str, files: Any) -> None:
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        save(parts(fails=True), place_of(root + folder, options), "text")
+        save(parts(fails=True), open_destination(root + folder, options), "text")
     assert seen() == []
-    save(parts(fails=False), place_of(root + folder, options), "text", by=str)
+    save(parts(fails=False), open_destination(root + folder, options), "text", by=str)
     assert files.ls(folder, detail=False) == [f"{folder}/a.txt"]
 
 
@@ -201,4 +201,4 @@ def test_from_the_shell(server: Hadoop, files: Any, capfd: pytest.CaptureFixture
 
 def test_the_user_is_one_of_the_environment(server: Hadoop) -> None:
     with pytest.raises(InputUnreadableError, match="set HADOOP_USER_NAME, here and on every node"):
-        read_input(Files(f"{server.address}/a.txt", storage_options={"user": "somebody"}))
+        describe_input(Files(f"{server.address}/a.txt", storage_options={"user": "somebody"}))

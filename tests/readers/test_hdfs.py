@@ -20,8 +20,8 @@ from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
 
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
 from map_reduce.files import Csv
 from map_reduce.messages import Split
@@ -41,7 +41,7 @@ def module_hdfs() -> Iterator[HdfsServer]:
 @pytest.fixture
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
-    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")
@@ -50,7 +50,7 @@ def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer
 
 
 def splits_of(data: Any) -> tuple[Split, ...]:
-    return file_plan(read_input(data), 2).splits  # type: ignore[arg-type]
+    return plan_file_splits(describe_input(data), 2).splits  # type: ignore[arg-type]
 
 
 def read(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
@@ -77,7 +77,7 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
         ("secret.txt", InputUnreadableError, "no access to .*secret.txt': Permission denied"),
     ):
         with pytest.raises(error, match=says):
-            read_input(hdfs.address(path))
+            describe_input(hdfs.address(path))
 
 
 @pytest.mark.parametrize("how", ["503", "truncated", "reset", "silent"])
@@ -108,10 +108,10 @@ def test_a_file_that_changed_after_submission_is_an_error(hdfs: HdfsServer) -> N
 def test_a_server_that_is_not_there(hdfs: HdfsServer) -> None:
     with refusing() as nobody:
         with pytest.raises(InputUnreadableError, match=r"a\.txt', after .* Connection refused"):
-            read_input(f"webhdfs://{nobody}/a.txt")
+            describe_input(f"webhdfs://{nobody}/a.txt")
         pytest.importorskip("hdfs_native", reason="of the extra hdfs")
         with pytest.raises(InputUnreadableError, match=r"a\.txt', after .* Connection refused"):
-            read_input(f"hdfs://{nobody}/a.txt")
+            describe_input(f"hdfs://{nobody}/a.txt")
 
 
 class LocalHadoop:
@@ -157,9 +157,9 @@ def test_addresses_by_hadoops_own_library(
     assert read(splits_of("hdfs://node:8020/logs/**/*.txt"))[-2:] == [(0, "one"), (1, "two")]
     assert read(splits_of(Csv("hdfs://node/sales.csv"))) == [(1, {"city": "Rome", "amount": "3"})]
     with pytest.raises(InputMissingError, match=r"no file 'hdfs://node:8020/none\.txt'"):
-        read_input("hdfs://node:8020/none.txt")
+        describe_input("hdfs://node:8020/none.txt")
     with pytest.raises(InputUnreadableError, match=r"is a folder; .* 'hdfs://node:8020/logs/\*'"):
-        read_input("hdfs://node:8020/logs")
+        describe_input("hdfs://node:8020/logs")
     (tmp_path / "logs" / "a b.txt").write_bytes(TEXT + b"!")
     with pytest.raises(InputChangedError, match=r"a b\.txt has changed"):
         read(splits)

@@ -12,10 +12,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError, InputUnreadableError
-from map_reduce.execution.batches import Unread
+from map_reduce.execution.batches import UnreadableInput
 from map_reduce.files import JsonArray
 
 VALUES = st.recursive(
@@ -69,16 +69,16 @@ def test_a_large_array_is_read_by_several(tmp_path: Path, monkeypatch: pytest.Mo
     path = tmp_path / "a"
     items = [{"a": {"b": [number, "},{"]}, "c": "\n"} for number in range(1000)]
     path.write_text(json.dumps(items, indent=1))
-    source: Any = read_input(JsonArray(path))
-    splits = file_plan(source, 4).splits
+    source: Any = describe_input(JsonArray(path))
+    splits = plan_file_splits(source, 4).splits
     parts = [list(records_of([(split, None)])) for split in splits]
     assert [pair for part in parts for pair in part] == [*enumerate(items)]
     assert len(parts) == 4
     assert min(map(len, parts)) > 100
     path.write_text(json.dumps(items).replace('"a": {"b": [800,', '"a" {"b": [800,'))
-    source = read_input(JsonArray(path))
+    source = describe_input(JsonArray(path))
     found = list(
-        records_of([(split, None) for split in file_plan(source, 4).splits], keep_bad=True)
+        records_of([(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True)
     )
     assert found[:-1] == [*enumerate(items[:800])]  # and one that stands for the rest
     assert "item 800 of" in found[-1][1].reason
@@ -90,10 +90,10 @@ def test_the_rest_of_a_damaged_array(tmp_path: Path) -> None:
     with pytest.raises(InputEncodingError, match="0xff at offset 108"):
         records(JsonArray(path), tmp_path)
     path.write_text("[1, 2, x" + " " * 100 + "]")
-    source: Any = read_input(JsonArray(path))
-    splits = file_plan(source, 2).splits
+    source: Any = describe_input(JsonArray(path))
+    splits = plan_file_splits(source, 2).splits
     *good, (number, bad) = records_of([(split, None) for split in splits], keep_bad=True)
     assert good == [(0, 1), (1, 2)]
     assert number == 2
-    assert isinstance(bad, Unread)
+    assert isinstance(bad, UnreadableInput)
     assert "item 2 of" in bad.reason

@@ -8,10 +8,10 @@ import pytest
 from input_samples import SAMPLES, kinds_of_files
 
 import map_reduce
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.execution.batches import Unread, batches_of
+from map_reduce.execution.batches import UnreadableInput, read_batches
 from map_reduce.files import INPUT_FORMATS, Files
 from map_reduce.readers.lines import Undecodable
 
@@ -38,10 +38,10 @@ BINARY = {"parquet", "batches", "bytes"}
 def test_a_line_that_is_no_text_is_a_bad_record(name: str, tmp_path: Path) -> None:
     sample, path = SAMPLES[name], tmp_path / "a"
     path.write_bytes(sample.of(["ann", "bob", "bad"]).replace(b"bob", b"b\xffb"))
-    source = read_input(sample.files(path))
+    source = describe_input(sample.files(path))
     assert isinstance(source, FileInput)
-    [split] = file_plan(source, 1).splits
-    found = [value for batch in batches_of(split, None, keep_bad=True) for value in batch.values]
-    good = [value for value in found if type(value) not in (Undecodable, Unread)]
+    [split] = plan_file_splits(source, 1).splits
+    found = [value for batch in read_batches(split, None, keep_bad=True) for value in batch.values]
+    good = [value for value in found if type(value) not in (Undecodable, UnreadableInput)]
     assert len(good) == (2 if sample.is_cut else 0)
     assert len(good) < len(found)

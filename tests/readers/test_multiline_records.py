@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import ConfigError, InputEncodingError
 from map_reduce.files import TextRecords, WholeFiles
 from map_reduce.readers.lines import Undecodable
@@ -90,14 +90,14 @@ def test_a_large_file_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     path = tmp_path / "a.fa"
     path.write_text(">name\nACGT\nTT\n" * 100)
     files = TextRecords(path, begin=">")
-    assert len(file_plan(read_input(files), 2).splits) > 8  # type: ignore[arg-type]
+    assert len(plan_file_splits(describe_input(files), 2).splits) > 8  # type: ignore[arg-type]
     assert records(files, tmp_path) == [(3 * at, ">name\nACGT\nTT") for at in range(100)]
 
 
 def test_bytes_that_are_no_text(tmp_path: Path) -> None:
     path = tmp_path / "a.mbox"
     path.write_bytes(b"From a\nx\nFrom \xff\ny\nFrom b\n\xff\nFrom c\n")
-    [split] = file_plan(read_input(TextRecords(path, begin="From ")), 2).splits  # type: ignore[arg-type]
+    [split] = plan_file_splits(describe_input(TextRecords(path, begin="From ")), 2).splits  # type: ignore[arg-type]
     with pytest.raises(InputEncodingError, match=r"a.mbox is not utf-8: byte 0xff at offset 14"):
         list(records_of([(split, None)]))
     found = list(records_of([(split, None)], keep_bad=True))
@@ -159,7 +159,7 @@ def test_many_files_with_an_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_a_file_that_is_no_text(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x\n\xff")
-    [split] = file_plan(read_input(WholeFiles(tmp_path / "a")), 2).splits  # type: ignore[arg-type]
+    [split] = plan_file_splits(describe_input(WholeFiles(tmp_path / "a")), 2).splits  # type: ignore[arg-type]
     with pytest.raises(InputEncodingError, match="0xff at offset 2"):
         list(records_of([(split, None)]))
     [(_, bad)] = records_of([(split, None)], keep_bad=True)

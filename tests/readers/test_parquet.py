@@ -18,10 +18,10 @@ import pyarrow.parquet as pq
 import pytest
 from reader_helpers import blocks, records, records_of, shrink
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.key_sampling import picked_rows
+from map_reduce.client.inputs.key_sampling import sample_frame_rows
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.files import Files, Parquet
@@ -87,8 +87,8 @@ def test_rows_are_those_of_the_file(
 
 
 def _of_splits(files: Files) -> list[tuple[int, Any]]:
-    source: Any = read_input(files)
-    return list(records_of((split, None) for split in file_plan(source, 2).splits))
+    source: Any = describe_input(files)
+    return list(records_of((split, None) for split in plan_file_splits(source, 2).splits))
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
@@ -98,10 +98,10 @@ def test_a_file_of_one_group_is_cut(
     path = tmp_path / f"a.{suffix}"
     save(path, table(10_000), 10_000)
     shrink(monkeypatch, path.stat().st_size // 4, 1000)
-    splits = file_plan(read_input(Parquet(path)), 2).splits  # type: ignore[arg-type]
+    splits = plan_file_splits(describe_input(Parquet(path)), 2).splits  # type: ignore[arg-type]
     starts = [split.first_line for split in splits]  # type: ignore[union-attr]
     assert [round(start, -1) for start in starts] == [0, 2500, 5000, 7500]
-    whole = file_plan(read_input(Parquet(path, batches=True)), 2).splits  # type: ignore[arg-type]
+    whole = plan_file_splits(describe_input(Parquet(path, batches=True)), 2).splits  # type: ignore[arg-type]
     assert len(whole) == 1
 
 
@@ -146,7 +146,7 @@ def test_from_a_pipe(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     writer = threading.Thread(target=(tmp_path / "pipe").write_bytes, args=(data,), daemon=True)
     writer.start()
-    source: Any = read_input(Parquet(tmp_path / "pipe"))
+    source: Any = describe_input(Parquet(tmp_path / "pipe"))
     found = list(records_of(blocks(source, tmp_path)))
     writer.join()
     assert [row["city"] for _, row in found] == ["ü0", "ü1", "ü2"]
@@ -176,18 +176,18 @@ def test_folders_skip_temporary_files_and_refuse_delta_and_iceberg_tables(tmp_pa
     for name in ("a", "_temporary/0/b", "_x=1/c"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         save(tmp_path / f"{name}.parquet", pa.table({"n": [1]}), 1)
-    source: Any = read_input(Parquet(tmp_path))
+    source: Any = describe_input(Parquet(tmp_path))
     assert [Path(path).name for path in source.paths] == ["c.parquet", "a.parquet"]
     for name, what in (("_delta_log/0.json", "Delta"), ("metadata/1.metadata.json", "Iceberg")):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
         with pytest.raises(InputError, match=f"is an? {what} table, so its files have deleted"):
-            read_input(Parquet(tmp_path))
+            describe_input(Parquet(tmp_path))
         (tmp_path / name).unlink()
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "a.csv").touch()
     with pytest.raises(InputError, match=r"there is no \.parquet file in"):
-        read_input(Parquet(tmp_path / "text"))
+        describe_input(Parquet(tmp_path / "text"))
 
 
 ROWS = [{"city": "Rome", "n": 1.5, "day": DAY}, {"city": None, "n": None, "day": None}]
@@ -204,7 +204,7 @@ ROWS = [{"city": "Rome", "n": 1.5, "day": DAY}, {"city": None, "n": None, "day":
     ],
 )
 def test_rows_of_a_frame(frame: Any) -> None:
-    source = read_input(frame)
+    source = describe_input(frame)
     assert isinstance(source, ItemInput)
     [chunk] = item_chunks(source, 1)
     assert (chunk.first_index, chunk.count) == (0, 2)
@@ -224,12 +224,12 @@ def test_folders_with_numbers_and_texts_are_a_column_of_texts(tmp_path: Path) ->
 
 
 def test_a_long_frame_in_chunks() -> None:
-    source = read_input(pl.DataFrame({"n": range(100_000)}))
+    source = describe_input(pl.DataFrame({"n": range(100_000)}))
     assert isinstance(source, ItemInput)
     chunks = list(item_chunks(source, 2))
     assert [chunk.first_index for chunk in chunks][:2] == [0, 1024]
     assert [row["n"] for chunk in chunks for row in pickle.loads(chunk.data)] == [*range(100_000)]
-    [picked] = picked_rows(source.records)  # type: ignore[arg-type]
+    [picked] = sample_frame_rows(source.records)  # type: ignore[arg-type]
     assert picked.count == 4000
     assert all(key == row["n"] for key, row, _, _ in pickle.loads(picked.data))
 
@@ -249,7 +249,7 @@ def test_an_index_without_a_name_is_kept_if_it_says_something() -> None:
 
 def test_a_column_that_arrow_cannot_hold() -> None:
     with pytest.raises(InputTypeError, match=r'pass frame.to_dict\("records"\)'):
-        read_input(pd.DataFrame({"a": [1j]}))
+        describe_input(pd.DataFrame({"a": [1j]}))
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,7 @@ def test_a_column_that_arrow_cannot_hold() -> None:
 )
 def test_columns_that_would_lose_something(frame: Any, says: str) -> None:
     with pytest.raises(InputTypeError, match=says):
-        read_input(frame)
+        describe_input(frame)
 
 
 def test_a_file_with_two_columns_of_one_name(tmp_path: Path) -> None:
@@ -274,12 +274,12 @@ def test_a_file_with_two_columns_of_one_name(tmp_path: Path) -> None:
 
 def test_a_lazy_frame() -> None:
     with pytest.raises(InputTypeError, match=r"LazyFrame.* pass the result of its collect\(\)"):
-        read_input(pl.LazyFrame({"a": [1]}))
+        describe_input(pl.LazyFrame({"a": [1]}))
 
 
 def test_a_column_alone_is_a_list_of_values() -> None:
     for column in (pd.Series([1, 2]), pl.Series([1, 2])):
-        source = read_input(column)
+        source = describe_input(column)
         assert isinstance(source, ItemInput)
         assert list(source.records) == [1, 2]
 
@@ -289,4 +289,4 @@ def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InputError, match=r"pip install 'map-reduce\[parquet\]'"):
         pyarrow_import.import_pyarrow()
     with pytest.raises(InputTypeError, match=r"or pass frame.to_dicts\(\)"):
-        read_input(pl.DataFrame(ROWS))
+        describe_input(pl.DataFrame(ROWS))

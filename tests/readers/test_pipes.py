@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import TextBlock, file_blocks
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import TextBlock, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.sampling import sample_of
+from map_reduce.client.inputs.sampling import sample_inputs
 from map_reduce.errors import InputTypeError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import UnreadFile
@@ -39,11 +39,11 @@ def pipe(tmp_path: Path) -> Iterator[Path]:
 def test_a_pipe_among_files(tmp_path: Path, pipe: Path) -> None:
     (tmp_path / "text").write_bytes("größe\r\n2\r\n".encode("utf-16"))
     (tmp_path / "file").write_text("3\n")
-    source = read_input(Files(tmp_path / "file", pipe))
+    source = describe_input(Files(tmp_path / "file", pipe))
     assert isinstance(source, FileInput)
     with pytest.raises(InputTypeError, match=f"a sample from the pipe {pipe}"):
-        sample_of([source], 1.0, 2, 100)
-    found = [block for block in file_blocks(source, 2) if isinstance(block, TextBlock)]
+        sample_inputs([source], 1.0, 2, 100)
+    found = [block for block in read_file_blocks(source, 2) if isinstance(block, TextBlock)]
     assert [(block.path, [record[:2] for record in block.records(99)]) for block in found] == [
         (str(tmp_path / "file"), [(0, "3")]),
         (str(pipe), [(0, "größe"), (1, "2")]),
@@ -55,7 +55,7 @@ def test_a_zip_archive_has_to_be_a_file(tmp_path: Path, pipe: Path) -> None:
     with pytest.raises(
         InputUnreadableError, match="a zip archive inside another archive or in a pipe"
     ):
-        list(file_blocks(read_input(Files(pipe)), 2))  # type: ignore[arg-type]
+        list(read_file_blocks(describe_input(Files(pipe)), 2))  # type: ignore[arg-type]
 
 
 def test_a_damaged_file_in_an_archive_leaves_the_others(tmp_path: Path, pipe: Path) -> None:
@@ -64,8 +64,8 @@ def test_a_damaged_file_in_an_archive_leaves_the_others(tmp_path: Path, pipe: Pa
             packed = gzip.compress(name.encode())
             (tmp_path / name).write_bytes(packed[:-4] if name == "two" else packed)
             archive.add(tmp_path / name, name)
-    source = read_input(Files(pipe), may_leave_out=True)
-    one, two, three = file_blocks(source, 2)  # type: ignore[arg-type]
+    source = describe_input(Files(pipe), skip_unreadable=True)
+    one, two, three = read_file_blocks(source, 2)  # type: ignore[arg-type]
     assert isinstance(one, TextBlock)
     assert isinstance(two, UnreadFile)
     assert isinstance(three, TextBlock)
@@ -74,6 +74,6 @@ def test_a_damaged_file_in_an_archive_leaves_the_others(tmp_path: Path, pipe: Pa
 
 @pytest.mark.skipif(not Path("/proc/version").exists(), reason="only Linux has it")
 def test_a_virtual_file_without_a_size_is_read() -> None:
-    [block] = file_blocks(read_input("/proc/version"), 2)  # type: ignore[arg-type]
+    [block] = read_file_blocks(describe_input("/proc/version"), 2)  # type: ignore[arg-type]
     assert isinstance(block, TextBlock)
     assert block.data.startswith(b"Linux version")

@@ -20,8 +20,8 @@ from map_reduce.errors import OutputError
 from map_reduce.readers import placeholders
 from map_reduce.readers.frames import FrameRows
 from map_reduce.testing import sequential
-from map_reduce.writers.arrow import table_of
-from map_reduce.writers.text import line_of
+from map_reduce.writers.arrow import build_table
+from map_reduce.writers.text import line_formatter
 
 FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")
 NAIVE = FINE.tz_localize(None)
@@ -86,9 +86,9 @@ def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
                 use(cell)
         for form in ("jsonl", "csv", "text"):
             with pytest.raises((OutputError, ValueError), match="column 'x'"):
-                line_of(form)("k", cell)
+                line_formatter(form)("k", cell)
         with pytest.raises(OutputError, match="column 'x'"):
-            table_of(["k"], [cell])
+            build_table(["k"], [cell])
 
 
 def test_such_a_time_is_a_bad_record_only_for_jobs_that_use_it(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from reader_helpers import records, records_of
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution.batches import Unread
+from map_reduce.execution.batches import UnreadableInput
 from map_reduce.files import Csv, Files, JsonArray, JsonLines, Parquet
 from map_reduce.readers.lines import Undecodable
 
@@ -49,7 +49,7 @@ def test_json_test_suite(tmp_path: Path) -> None:
         else:
             with pytest.raises(InputUnreadableError, match=r"a\.json"):
                 pytest.fail(f"{name}: {records(JsonArray(path), tmp_path)}")
-            assert type(skipping(JsonArray(path))[-1]) in (Undecodable, Unread), name
+            assert type(skipping(JsonArray(path))[-1]) in (Undecodable, UnreadableInput), name
         if "\n" in text or "\r" in text:
             continue
         if value is not ValueError:
@@ -67,7 +67,7 @@ def same(found: Any, expected: Any) -> bool:
 
 def skipping(files: Files) -> list[Any]:
     """The records, with one for all that cannot be read."""
-    splits = file_plan(read_input(files), 2).splits  # type: ignore[arg-type]
+    splits = plan_file_splits(describe_input(files), 2).splits  # type: ignore[arg-type]
     return [value for _, value in records_of(((split, None) for split in splits), keep_bad=True)]
 
 

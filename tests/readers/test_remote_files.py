@@ -30,8 +30,8 @@ from store_servers import (
 )
 
 from map_reduce.client.inputs import file_splits
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import TextBlock, file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -40,7 +40,7 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers.storage import connections, range_reader, time_limits
@@ -93,7 +93,7 @@ def nobody() -> Iterator[str]:
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
-    monkeypatch.setattr(file_splits, "FAR_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(file_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MAX", 1500)
 
@@ -104,10 +104,10 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def splits_of(data: Any, **how: Any) -> tuple[Split, ...]:
-    files = read_input(data, **how)
+    files = describe_input(data, **how)
     assert isinstance(files, FileInput)
     assert not files.pipes
-    return file_plan(files, 2).splits
+    return plan_file_splits(files, 2).splits
 
 
 def records(data: Any) -> list[tuple[int, Any]]:
@@ -118,7 +118,7 @@ def records_of(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
     return [
         pair
         for split in splits
-        for batch in batches_of(split, None)
+        for batch in read_batches(split, None)
         for pair in zip(batch.keys, batch.values, strict=True)
     ]
 
@@ -186,9 +186,9 @@ def test_parquet(web: WebServer, s3: S3Server) -> None:
         found = records_of(splits)
         assert [(number, row["number"]) for number, row in found] == [(n, n) for n in range(9000)]
     web.gives_ranges = False
-    files = read_input(Parquet(web.address("a.parquet")))
+    files = describe_input(Parquet(web.address("a.parquet")))
     assert isinstance(files, FileInput)
-    blocks = [block for block in file_blocks(files, 2) if isinstance(block, TextBlock)]
+    blocks = [block for block in read_file_blocks(files, 2) if isinstance(block, TextBlock)]
     assert len([row for block in blocks for row in block.records(1 << 20)]) == 9000
 
 
@@ -206,7 +206,7 @@ def test_a_folder_of_tables(s3: S3Server) -> None:
     assert found == [(0, {"n": 2024, "year": 2024}), (0, {"n": 2025, "year": 2025})]
     s3.put("sales/_delta_log/00000000000000000000.json", b"{}")
     with pytest.raises(InputUnreadableError, match="is a Delta table"):
-        read_input(Parquet("s3://books/sales", storage_options=s3.options))
+        describe_input(Parquet("s3://books/sales", storage_options=s3.options))
 
 
 def test_patterns(web: WebServer, s3: S3Server) -> None:
@@ -231,12 +231,12 @@ def test_lists_of_web_servers_have_other_links_too(web: WebServer) -> None:
     links = ["?C=N;O=D", "/", "sub/", "b%20c&amp;d.txt", "gone.txt", "a.txt"]
     web.files["logs/"] = "".join(f'<a href="{link}">x</a>' for link in links).encode()
     web.files |= {"logs/a.txt": b"a", "logs/b%20c&d.txt": b"b"}
-    found = read_input(web.address("logs/*"), may_leave_out=True)
+    found = describe_input(web.address("logs/*"), skip_unreadable=True)
     assert isinstance(found, FileInput)
     assert found.paths == (web.address("logs/a.txt"), web.address("logs/b%20c&d.txt"))
     assert [file.path for file in found.unread] == [web.address("logs/gone.txt")]
     with pytest.raises(InputMissingError, match=r"no file .*gone"):
-        read_input(web.address("logs/*"))
+        describe_input(web.address("logs/*"))
 
 
 def test_redirects(web: WebServer) -> None:
@@ -244,10 +244,10 @@ def test_redirects(web: WebServer) -> None:
     web.redirects = {"a.txt": f"/there/a.txt?signature={SECRET}", "round.txt": "/round.txt"}
     assert records(web.address("a.txt")) == [(0, "x")]
     with pytest.raises(InputUnreadableError, match=r"round.txt': too many redirects. Correct"):
-        read_input(web.address("round.txt"))
+        describe_input(web.address("round.txt"))
     web.redirects["a.txt"] = f"/gone.txt?signature={SECRET}"
     with pytest.raises(InputMissingError, match=r"no file .*/a.txt") as caught:
-        read_input(web.address("a.txt"))
+        describe_input(web.address("a.txt"))
     assert SECRET not in str(caught.value)
 
 
@@ -263,13 +263,13 @@ def test_many_small_files_share_splits_and_few_questions(web: WebServer) -> None
 def test_small_files_are_prefetched(web: WebServer) -> None:
     for number in range(range_reader.PREFETCH_FILES):
         web.files[f"{number}.txt"] = b"%d" % number
-    [split] = [FileTexts.of([*file_plan(read_input(web.address("*.txt")), 1).texts()])]
+    [split] = [FileTexts.of([*plan_file_splits(describe_input(web.address("*.txt")), 1).texts()])]
     web.together = threading.Barrier(range_reader.PREFETCH_FILES)
     assert [int(line) for _, line in records_of((split,))] == list(
         range(range_reader.PREFETCH_FILES)
     )
     web.together = threading.Barrier(1)
-    batches = batches_of(split, None)
+    batches = read_batches(split, None)
     next(batches)
     del batches
     assert not range_reader._prefetched
@@ -280,10 +280,10 @@ def test_a_bucket_and_a_folder_are_no_files(s3: S3Server) -> None:
     with pytest.raises(
         InputUnreadableError, match=r"is a folder; .* pass 's3://books/logs/\*'"
     ) as e:
-        read_input(Files("s3://books/logs", storage_options=s3.options))
+        describe_input(Files("s3://books/logs", storage_options=s3.options))
     assert type(e.value) is InputUnreadableError
     with pytest.raises(InputMissingError, match=r"matches no file; for files in subfolders, use"):
-        read_input(Files("s3://books/*", storage_options=s3.options))
+        describe_input(Files("s3://books/*", storage_options=s3.options))
     assert records(Files("S3://books/logs/a.txt", storage_options=s3.options)) == [(0, "x")]
 
 
@@ -294,12 +294,12 @@ def test_files_of_this_machine(tmp_path: Path) -> None:
         assert records(address) == [(0, "x"), (1, "y")]
     assert records(f"file://{tmp_path}/*.txt") == [(0, "x"), (1, "y")]
     with pytest.raises(InputMissingError, match="write the full path"):
-        read_input("file://a.txt")
+        describe_input("file://a.txt")
 
 
 def test_a_memory_address_is_refused_with_advice() -> None:
     with pytest.raises(InputUnreadableError, match="which workers cannot read; pass its content"):
-        read_input("memory://a.txt")
+        describe_input("memory://a.txt")
 
 
 @pytest.mark.parametrize("lacks", ["gives_ranges", "tells_size"])
@@ -311,10 +311,10 @@ def test_a_file_served_only_as_a_whole_is_fetched_once(web: WebServer, lacks: st
         archive.writestr("one.txt", TEXT)
     web.files |= {"a.txt": TEXT, "a.zip": packed.getvalue()}
     for name in web.files:
-        files = read_input(web.address(name))
+        files = describe_input(web.address(name))
         assert isinstance(files, FileInput)
         assert files.pipes == files.paths
-        blocks = list(file_blocks(files, 2))
+        blocks = list(read_file_blocks(files, 2))
         assert b"".join(block.data for block in blocks) == TEXT  # type: ignore[union-attr]
         assert web.asked[name] == 2
 
@@ -368,15 +368,15 @@ def test_a_failed_request_to_a_web_server_is_repeated(
     monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
     web.gives_ranges = gives_ranges
     web.files["a.txt"] = TEXT
-    files = read_input(web.address("a.txt"))
+    files = describe_input(web.address("a.txt"))
     assert isinstance(files, FileInput)
     web.failing["a.txt"] = 2, how
     if gives_ranges:
-        splits = file_plan(files, 2).splits
+        splits = plan_file_splits(files, 2).splits
         web.failing["a.txt"] = 2, how
         assert records_of(splits) == list(enumerate(LINES))
     else:
-        blocks = list(file_blocks(files, 2))
+        blocks = list(read_file_blocks(files, 2))
         assert b"".join(block.data for block in blocks) == TEXT  # type: ignore[union-attr]
     assert web.failing["a.txt"] == (0, how)
 
@@ -410,15 +410,17 @@ def test_repeated_failures_raise_an_error_that_names_the_address(
 def test_missing_files(web: WebServer, s3: S3Server) -> None:
     for address in (web.address("none.txt"), "s3://books/none.txt", "s3://no-such-bucket/a"):
         with pytest.raises(InputMissingError, match=f"no file '{address}'"):
-            read_input(Files(address, storage_options=s3.options if "s3" in address else None))
+            describe_input(Files(address, storage_options=s3.options if "s3" in address else None))
     assert web.asked["none.txt"] == 1, "to ask again would be in vain"
 
 
 def test_missing_files_may_be_left_out(web: WebServer) -> None:
     web.files["a.txt"] = b"x"
-    splits = splits_of(Files(web.address("none.txt"), web.address("a.txt")), may_leave_out=True)
+    splits = splits_of(Files(web.address("none.txt"), web.address("a.txt")), skip_unreadable=True)
     assert records_of(splits[:1]) == [(0, "x")]
-    files = read_input(Files(web.address("none.txt"), web.address("a.txt")), may_leave_out=True)
+    files = describe_input(
+        Files(web.address("none.txt"), web.address("a.txt")), skip_unreadable=True
+    )
     assert isinstance(files, FileInput)
     assert [file.path for file in files.unread] == [web.address("none.txt")]
 
@@ -449,7 +451,7 @@ def test_a_file_that_changed_after_submission_is_an_error(
 @pytest.mark.usefixtures("small")
 def test_a_change_while_a_part_is_read(s3: S3Server) -> None:
     split = splits_of(Files(s3.put("a.txt", TEXT), storage_options=s3.options))[1]
-    batches = batches_of(split, None)
+    batches = read_batches(split, None)
     next(batches)
     s3.put("a.txt", TEXT.upper())
     with pytest.raises(InputChangedError, match=r"s3://books/a.txt has changed .*; submit the job"):
@@ -487,7 +489,7 @@ def test_errors_keep_credentials_to_themselves(
 
     def fails(data: Any) -> None:
         with pytest.raises(InputError) as caught:
-            read_input(data)
+            describe_input(data)
         errors.append(caught.value)
 
     for fault in ("503", "reset"):
@@ -514,7 +516,7 @@ def test_errors_keep_credentials_to_themselves(
 def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     address = s3.put("a.txt", b"x")
     with pytest.raises(InputUnreadableError, match=r"no access to 's3://books/a.txt': .*'anon'"):
-        read_input(address)
+        describe_input(address)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "any")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
     assert records(address) == [(0, "x")]
@@ -535,7 +537,7 @@ def test_addresses_are_shown_without_passwords_and_queries(address: str, expecte
 
 def test_options_that_cannot_be_sent() -> None:
     with pytest.raises(ConfigError, match="only contain strings and numbers"):
-        read_input(Files("s3://books/a", storage_options={"session": object()}))
+        describe_input(Files("s3://books/a", storage_options={"session": object()}))
     with pytest.raises(ConfigError, match="storage_options is a dict"):
         Files("s3://books/a", storage_options="anon")  # type: ignore[arg-type]
 
@@ -562,7 +564,7 @@ def test_an_extra_that_is_missing(
     connections.disconnect()
     hide(monkeypatch, without)
     with pytest.raises(InputUnreadableError, match=f"to use '{address}', run {advice}"):
-        read_input(address)
+        describe_input(address)
 
 
 def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
@@ -580,7 +582,7 @@ def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
 
 def test_an_unknown_scheme() -> None:
     with pytest.raises(InputUnreadableError, match=r"cannot read 'books://a': .*not known: books"):
-        read_input("books://a")
+        describe_input("books://a")
 
 
 def test_the_test_setup_blocks_connections_beyond_loopback() -> None:

@@ -16,11 +16,11 @@ import fsspec
 from loopback_only import loopback_only
 from store_servers import nothing_kept
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputUnreadableError, OutputError
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.messages import FileText, TextFormat
 from map_reduce.readers.storage import connections, remote, time_limits
 
@@ -93,8 +93,8 @@ def mute(silent: str, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def records(address: str) -> list[Any]:
-    [split] = file_plan(read_input(address), 1).splits  # type: ignore[arg-type]
-    return [value for batch in batches_of(split, None) for value in batch.values]
+    [split] = plan_file_splits(describe_input(address), 1).splits  # type: ignore[arg-type]
+    return [value for batch in read_batches(split, None) for value in batch.values]
 
 
 @pytest.mark.parametrize("what", ["connect", "info", "read"])
@@ -112,7 +112,7 @@ def test_no_listing_waits_forever(mute: str, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(Mute, "mute", {"glob"})
     monkeypatch.setattr(Mute, "info", lambda *_: (_ for _ in ()).throw(FileNotFoundError()))
     with pytest.raises(InputUnreadableError, match=r"\*\.txt': no answer within"):
-        read_input(mute.replace("a.txt", "*.txt"))
+        describe_input(mute.replace("a.txt", "*.txt"))
 
 
 def test_a_file_that_is_fetched_whole_has_to_grow(
@@ -125,7 +125,7 @@ def test_a_file_that_is_fetched_whole_has_to_grow(
 
 def test_ftp_waits_for_a_greeting(silent: str) -> None:
     with pytest.raises(InputUnreadableError, match=r"a\.txt': no answer within 0\.1 s. Check"):
-        read_input(f"ftp://{silent}/a.txt")
+        describe_input(f"ftp://{silent}/a.txt")
 
 
 def test_saving_does_not_wait_forever(silent: str) -> None:
@@ -134,4 +134,4 @@ def test_saving_does_not_wait_forever(silent: str) -> None:
     with pytest.raises(
         OutputError, match="cannot save results in s3://books/out: no answer within"
     ):
-        place_of("s3://books/out", options).check()
+        open_destination("s3://books/out", options).check()

@@ -15,8 +15,8 @@ import pytest
 from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_blocks, file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blocks
 from map_reduce.readers import csv_rows, line_endings
 from map_reduce.readers.lines import Undecodable
 from map_reduce.readers.storage.local import OpenFile
@@ -33,7 +33,7 @@ def read_splits(splits: Any, **how: Any) -> list[tuple[int, Any]]:
 
 
 def read(files: Files, **how: Any) -> list[tuple[int, Any]]:
-    plan = file_plan(read_input(files), 3)
+    plan = plan_file_splits(describe_input(files), 3)
     return read_splits(((split, None) for split in plan.splits), **how)
 
 
@@ -49,7 +49,7 @@ def check_cuts(
             patch.setattr(line_endings, "BACKWARDS_BYTES_MIN", draw.choice([4, 16, 64]))
             patch.setattr(csv_rows, "BATCH_LINES", draw.randint(1, 9))
             assert read(files, **how) == expected, data
-            assert read_splits(blocks(read_input(files), path.parent), **how) == expected, data
+            assert read_splits(blocks(describe_input(files), path.parent), **how) == expected, data
 
 
 def hostile_cell(draw: random.Random, separator: str) -> str:
@@ -127,7 +127,7 @@ def test_ignored_bytes_do_not_move_the_cuts_of_records(tmp_path: Path) -> None:
 def test_a_sample_ends_with_a_whole_row(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("x,y\n" + '1,"a\nb"\n' * 5)
-    [block] = file_blocks(read_input(Csv(path)), 1)
+    [block] = read_file_blocks(describe_input(Csv(path)), 1)
     for size_bytes in range(1, 30):
         assert block.records(size_bytes)[-1][1] == {"x": "1", "y": "a\nb"}
 
@@ -147,5 +147,5 @@ def test_cutting_reads_an_ordinary_file_once(
         return read_at(file, offset, size)
 
     monkeypatch.setattr(OpenFile, "read_at", counted)
-    assert len(file_plan(read_input(Csv(path)), 2).splits) >= 8
+    assert len(plan_file_splits(describe_input(Csv(path)), 2).splits) >= 8
     assert sum(sizes) < 4_500_000

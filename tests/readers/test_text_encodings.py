@@ -11,12 +11,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import line_records, records_of, shrink
 
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError
 from map_reduce.files import Files
 from map_reduce.messages import TextFormat
-from map_reduce.readers.encoding_detection import look
+from map_reduce.readers.encoding_detection import detect_encoding
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.lines import Undecodable
 
@@ -81,7 +81,7 @@ def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: st
         path.write_bytes(f"some words{end}".encode(encoding) * 30)
     else:
         path.write_bytes((f"some words{end}" * 30).encode(encoding))
-    assert len(file_plan(read_input(Files(path, encoding=encoding)), 2).splits) > 5
+    assert len(plan_file_splits(describe_input(Files(path, encoding=encoding)), 2).splits) > 5
     assert line_records(path, encoding=encoding) == [(n, "some words") for n in range(30)]
 
 
@@ -96,7 +96,7 @@ def test_bad_bytes_are_one_line_each(small: None, tmp_path: Path, encoding: str)
     lines = [encoded("one\n"), bad.get(encoding, b"\xff") + encoded("\n"), encoded("three\n")]
     path = tmp_path / "a"
     path.write_bytes(codecs.BOM_UTF16_LE * (encoding == "utf-16") + b"".join(lines * 5))
-    splits = file_plan(read_input(Files(path, encoding=encoding)), 2).splits
+    splits = plan_file_splits(describe_input(Files(path, encoding=encoding)), 2).splits
     with pytest.raises(InputEncodingError):
         list(records_of((split, None) for split in splits))
     found = list(records_of(((split, None) for split in splits), keep_bad=True))
@@ -134,7 +134,7 @@ def test_zeros_in_text_are_letters(tmp_path: Path) -> None:
 )
 def test_a_byte_order_mark_sets_the_encoding(data: bytes, encoding: str) -> None:
     for asked in ("utf-8", "latin-1", "utf-16"):
-        found, start = look(data, TextFormat(asked), "/f")
+        found, start = detect_encoding(data, TextFormat(asked), "/f")
         assert found == TextFormat(encoding)
         assert data[start:].decode(encoding).strip() == "a"
 

@@ -50,8 +50,8 @@ def test_a_certificate_with_empty_or_repeated_members_is_refused(members):
 def test_the_records_of_a_job_have_names_of_their_own_and_the_same_first_members():
     one, other = BIRTH.record(), BIRTH.record("shard 1")
     assert one.name != other.name
-    assert one.at_birth == other.at_birth
-    assert one.at_birth.configs == (MEMBERS,)
+    assert one.initial_state == other.initial_state
+    assert one.initial_state.configs == (MEMBERS,)
 
 
 def test_a_certificate_of_version_0_1_0_keeps_its_name():

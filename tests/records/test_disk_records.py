@@ -37,7 +37,7 @@ def held(name: str, number: int, size: int = 3) -> Held:
 
 @pytest.fixture(autouse=True)
 def compacts_often(monkeypatch):
-    monkeypatch.setattr(disk_records, "GROWN_BYTES_MIN", ENTRIES_AT + 500)
+    monkeypatch.setattr(disk_records, "COMPACT_BYTES_MIN", ENTRIES_AT + 500)
 
 
 # ------------------------------------------------------------------ crashes

@@ -4,37 +4,45 @@ import pytest
 from register_cluster import Cluster, member, proposer
 
 from map_reduce.errors import ProtocolError
-from map_reduce.records.lease import Lease, fenced, owned, remarked, resigned, sealed, taken_over
+from map_reduce.records.lease import (
+    Lease,
+    change_payload,
+    fenced,
+    resign_lease,
+    seal_record,
+    take_over_lease,
+    write_as_owner,
+)
 
 A, B = member(1), member(2)
 
 
 def test_of_two_candidates_one_becomes_master():
     cluster = Cluster()
-    first = cluster.run(proposer(1).compare_and_set(cluster.record, taken_over(0, A, 9.0)))
-    second = cluster.run(proposer(2).compare_and_set(cluster.record, taken_over(0, B, 9.0)))
+    first = cluster.run(proposer(1).compare_and_set(cluster.record, take_over_lease(0, A, 9.0)))
+    second = cluster.run(proposer(2).compare_and_set(cluster.record, take_over_lease(0, B, 9.0)))
     assert first.changed
     assert not second.changed
     assert Lease.decode(second.state.value) == Lease(1, A, 9.0)
 
 
 def test_an_old_master_commits_nothing():
-    value = taken_over(0, A, 1.0)(None)
+    value = take_over_lease(0, A, 1.0)(None)
     value = fenced(1, lambda old: old + b"a", 2.0)(value)
     assert Lease.decode(value) == Lease(1, A, 2.0, b"a")
-    value = taken_over(1, B, 5.0)(value)
+    value = take_over_lease(1, B, 5.0)(value)
     assert fenced(1, lambda old: b"late")(value) is None
     assert Lease.decode(fenced(2, lambda old: old + b"b")(value)) == Lease(2, B, 5.0, b"ab")
 
 
 def test_a_shard_is_sealed_against_older_masters():
-    value = sealed(1, A)(None)
+    value = seal_record(1, A)(None)
     value = fenced(1, lambda old: b"a")(value)
-    value = sealed(2, B)(value)
+    value = seal_record(2, B)(value)
     assert Lease.decode(value).payload == b"a"
     assert fenced(1, lambda old: b"late")(value) is None
-    assert sealed(1, A)(value) is None
-    assert sealed(2, B)(value) is None
+    assert seal_record(1, A)(value) is None
+    assert seal_record(2, B)(value) is None
 
 
 def test_an_invalid_lease_is_refused():
@@ -43,25 +51,25 @@ def test_an_invalid_lease_is_refused():
 
 
 def test_a_further_record_is_written_by_its_master_and_not_by_one_before():
-    shard = owned(3, A, b"mine")(None)
+    shard = write_as_owner(3, A, b"mine")(None)
     assert Lease.decode(shard) == Lease(3, A, 0.0, b"mine")
-    assert Lease.decode(owned(3, A, b"more")(shard)).payload == b"more"
-    sealed_by_b = sealed(4, B)(shard)
+    assert Lease.decode(write_as_owner(3, A, b"more")(shard)).payload == b"more"
+    sealed_by_b = seal_record(4, B)(shard)
     assert Lease.decode(sealed_by_b).payload == b"mine"
-    assert owned(3, A, b"late")(sealed_by_b) is None
+    assert write_as_owner(3, A, b"late")(sealed_by_b) is None
 
 
 def test_a_master_that_resigns_frees_the_job_and_keeps_its_epoch():
-    value = taken_over(0, A, 1.0)(None)
-    left = resigned(1, A)(value)
+    value = take_over_lease(0, A, 1.0)(None)
+    left = resign_lease(1, A)(value)
     assert Lease.decode(left) == Lease(1, None)
-    assert resigned(1, A)(left) is None
-    assert resigned(1, B)(value) is None
-    assert Lease.decode(taken_over(1, B, 1.0)(left)).master == B
+    assert resign_lease(1, A)(left) is None
+    assert resign_lease(1, B)(value) is None
+    assert Lease.decode(take_over_lease(1, B, 1.0)(left)).master == B
 
 
 def test_a_payload_change_keeps_master_and_epoch():
-    value = taken_over(0, A, 1.0)(None)
-    remarked_on = remarked(lambda payload: payload + b"stop")(value)
+    value = take_over_lease(0, A, 1.0)(None)
+    remarked_on = change_payload(lambda payload: payload + b"stop")(value)
     assert Lease.decode(remarked_on) == Lease(1, A, 1.0, b"stop")
-    assert remarked(lambda payload: None)(value) is None
+    assert change_payload(lambda payload: None)(value) is None

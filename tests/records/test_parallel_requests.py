@@ -12,7 +12,7 @@ from pyro_by_hand import PATIENCE_S, TOKEN
 
 from map_reduce.messages import Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.parallel import Parallel
+from map_reduce.records.parallel import ParallelRequester
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.pyro import PyroTransport
 
@@ -40,7 +40,7 @@ class Answering:
         )
 
 
-class GuardedParallel(Parallel):
+class GuardedParallel(ParallelRequester):
     """Its unread replies change with its lock held."""
 
     def __setattr__(self, name: str, value: object) -> None:

@@ -6,8 +6,8 @@ from register_cluster import Cluster, proposer, replica
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import No
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
-from map_reduce.records.paxos import Acceptor, Settled
-from simulation.records.mutants import MerelySeen
+from map_reduce.records.paxos import Acceptor, ChangeOutcome
+from simulation.records.mutants import SkipsIdentityWrite
 
 MINORITY = {1}
 MAJORITY = {1, 2}
@@ -17,22 +17,22 @@ def to(value):
     return lambda old: value
 
 
-def one_accept_at(number, everybody=range(1, 10)):
+def one_accept_at(number, ring_members=range(1, 10)):
     """Everything arrives, but of the requests to accept only that to one replica."""
-    return lambda message: {number} if isinstance(message, AcceptRecord) else set(everybody)
+    return lambda message: {number} if isinstance(message, AcceptRecord) else set(ring_members)
 
 
 def test_a_new_record_is_empty():
     cluster = Cluster()
     state = cluster.run(proposer().read(cluster.record), MAJORITY)
-    assert state == cluster.record.at_birth
+    assert state == cluster.record.initial_state
     assert (state.value, state.version, state.epoch) == (None, 0, 0)
 
 
 def test_a_proposer_reads_the_value_that_another_wrote():
     cluster = Cluster()
     written = cluster.run(proposer(1).compare_and_set(cluster.record, to(b"x")), {1, 2})
-    assert written == Settled(written.state, True)
+    assert written == ChangeOutcome(written.state, True)
     assert cluster.run(proposer(2).read(cluster.record), {2, 3}).value == b"x"
 
 
@@ -376,7 +376,7 @@ def is_epoch(message, epoch):
 
 
 def test_without_the_identity_write_a_record_splits_and_with_it_it_does_not():
-    new, old = split_brain(MerelySeen)
+    new, old = split_brain(SkipsIdentityWrite)
     assert (new.value, old.value) == (b"x", b"x")
     assert new.configs != old.configs
     new, old = split_brain(type(proposer()))

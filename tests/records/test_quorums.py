@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from register_cluster import replica
 
-from map_reduce.records.quorums import is_quorum, may_become_quorum, members_of, next_config
+from map_reduce.records.quorums import distinct_members, is_quorum, may_become_quorum, next_config
 
 R = [replica(number) for number in range(1, 9)]
 replicas = st.lists(st.sampled_from(R), unique=True)
@@ -30,7 +30,7 @@ def test_two_quorums_meet(config, some, others):
 
 @given(st.lists(configs, max_size=2), replicas, st.data())
 def test_a_possible_quorum_becomes_one_if_the_rest_agree(all_configs, refusing, data):
-    rest = [one for one in members_of(all_configs) if one not in refusing]
+    rest = [one for one in distinct_members(all_configs) if one not in refusing]
     assert may_become_quorum(refusing, all_configs) == is_quorum(rest, all_configs)
 
 

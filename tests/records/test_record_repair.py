@@ -23,7 +23,7 @@ def await_all(nodes):
     """Until each node has what is written: a majority is enough for who writes."""
     pause = threading.Event()
     for _ in range(2000):
-        if all(any(one.state for one in node.own.all_held()) for node in nodes):
+        if all(any(one.state for one in node.own.all_entries()) for node in nodes):
             return
         pause.wait(0.01)
     raise AssertionError("some node has nothing")
@@ -206,7 +206,7 @@ def test_the_last_node_leaves_without_moving_its_records():
 
 
 def held_of(ring, record):
-    return [one for node in ring.nodes for one in node.own.all_held() if one.name == record.name]
+    return [one for node in ring.nodes for one in node.own.all_entries() if one.name == record.name]
 
 
 def test_a_deleted_record_is_buried_after_a_day_by_all_who_held_it(ring):
@@ -222,7 +222,7 @@ def test_a_deleted_record_is_buried_after_a_day_by_all_who_held_it(ring):
     for _ in range(5):  # a request among them may have been late: it is made again at the next look
         if all(one.buried_s for one in held_of(ring, record)):
             break
-        ring.clock.now += 2 * tombstones.LOOK_S
+        ring.clock.now += 2 * tombstones.DELETION_CHECK_S
         ring.look(2 * STEP_S)
     assert len(held_of(ring, record)) >= 3  # a majority of the last members, and n1
     for one in held_of(ring, record):
@@ -235,7 +235,7 @@ def test_a_record_that_lives_is_asked_about_and_not_buried(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.look(STEP_S)
-    ring.clock.now += 2 * tombstones.LOOK_S
+    ring.clock.now += 2 * tombstones.DELETION_CHECK_S
     ring.look(2 * STEP_S)
     assert not any(one.buried_s for one in held_of(ring, record))
     assert ring.client.read(record).value == b"kept"

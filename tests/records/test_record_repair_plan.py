@@ -6,8 +6,8 @@ from map_reduce.messages.records import NO_BALLOT, Ballot, RecordState
 from map_reduce.records import repair_plan, tombstones
 from map_reduce.records.paxos import Held
 from map_reduce.records.record import Record
-from map_reduce.records.repair_plan import Care, Fellows
-from map_reduce.records.tombstones import Burials, forgettable
+from map_reduce.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
+from map_reduce.records.tombstones import TombstoneChecks, find_expired_names
 
 N = [replica(number) for number in range(8)]
 
@@ -25,8 +25,10 @@ def holding(*configs, epoch=0, name="r", deleted=False):
     return Held(name, NO_BALLOT, NO_BALLOT, state)
 
 
-def make_care(me=N[1], clock=None, members_max=3, dice=0.0):
-    return Care(me, (clock or Clock()).now_s, lambda: dice, members_max=members_max, turn_s=5.0)
+def make_care(me=N[1], clock=None, members_max=3, rng=0.0):
+    return ReconfigurationPlanner(
+        me, (clock or Clock()).now_s, lambda: rng, members_max=members_max, turn_s=5.0
+    )
 
 
 # ------------------------------------------------------------------ who is gone
@@ -34,7 +36,7 @@ def make_care(me=N[1], clock=None, members_max=3, dice=0.0):
 
 def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
     clock = Clock()
-    fellows = Fellows(clock.now_s, gone_after_s=30, pause_s_max=10)
+    fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     assert not fellows.gone(N[1])  # never looked for
     for _ in range(4):
         fellows.begin_round()
@@ -49,7 +51,7 @@ def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
 
 
 def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
-    fellows = Fellows(Clock().now_s)
+    fellows = ReplicaTracker(Clock().now_s)
     fellows.saw(replica(1, identity=77))
     assert fellows.gone(N[1])
     assert not fellows.gone(replica(1, identity=77))
@@ -59,7 +61,7 @@ def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
 
 def test_time_while_this_node_was_stopped_does_not_count_as_silence():
     clock = Clock()
-    fellows = Fellows(clock.now_s, gone_after_s=30, pause_s_max=10)
+    fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     fellows.begin_round()
     fellows.missed(N[1].address)
     clock.s += 1000
@@ -70,7 +72,7 @@ def test_time_while_this_node_was_stopped_does_not_count_as_silence():
 
 def test_replicas_that_share_no_record_are_forgotten():
     clock = Clock()
-    fellows = Fellows(clock.now_s, gone_after_s=0)
+    fellows = ReplicaTracker(clock.now_s, gone_after_s=0)
     fellows.saw(replica(1, identity=77))
     fellows.missed(N[2].address)
     fellows.keep([N[3].address])
@@ -83,11 +85,11 @@ def test_replicas_that_share_no_record_are_forgotten():
 
 def test_only_members_repair_and_only_incomplete_records():
     care_of = make_care()
-    nobody, everybody = (lambda one: False), (lambda one: True)
+    nobody, ring_members = (lambda one: False), (lambda one: True)
     assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
-    assert care_of.needed(holding(N[:3]), everybody, nodes=8)
-    assert not care_of.needed(holding(N[3:6]), everybody, nodes=8)  # not a member
-    assert not care_of.needed(Held("r", Ballot(0, 1, None)), everybody, nodes=8)
+    assert care_of.needed(holding(N[:3]), ring_members, nodes=8)
+    assert not care_of.needed(holding(N[3:6]), ring_members, nodes=8)  # not a member
+    assert not care_of.needed(Held("r", Ballot(0, 1, None)), ring_members, nodes=8)
     assert care_of.needed(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)  # half done
 
 
@@ -137,7 +139,7 @@ def test_members_take_turns():
 
 def test_failures_are_tried_again_later_and_later():
     clock = Clock()
-    care_of, held = make_care(clock=clock, dice=0.5), holding(N[:3])
+    care_of, held = make_care(clock=clock, rng=0.5), holding(N[:3])
     gone = {N[0]}.__contains__
     waits = []
     for _ in range(12):
@@ -155,11 +157,11 @@ def test_failures_are_tried_again_later_and_later():
 
 def test_tombstones_are_read_after_a_day_and_live_records_at_intervals():
     clock = Clock()
-    burials = Burials(clock.now_s, lambda: 0.5)
+    burials = TombstoneChecks(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
     assert not burials.due(dead)
     assert not burials.due(alive)
-    clock.s += tombstones.LOOK_S / 2
+    clock.s += tombstones.DELETION_CHECK_S / 2
     assert burials.due(alive)
     assert not burials.due(alive)
     assert not burials.due(dead)
@@ -174,8 +176,8 @@ def test_names_are_forgotten_by_age_and_number():
     now_s = 10 * tombstones.NAMES_KEPT_S
     buried = [Held(f"r{age}", buried_s=now_s - age) for age in range(5)]
     old = Held("old", buried_s=now_s - tombstones.NAMES_KEPT_S - 1)
-    assert forgettable([holding(N[:3]), *buried[:2], old], now_s, 3) == ["old"]
-    assert set(forgettable([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
+    assert find_expired_names([holding(N[:3]), *buried[:2], old], now_s, 3) == ["old"]
+    assert set(find_expired_names([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
 
 
 def test_one_replica_that_has_buried_a_record_answers_for_all():
@@ -185,13 +187,13 @@ def test_one_replica_that_has_buried_a_record_answers_for_all():
     cluster.run(first.delete(cluster.record), reach={1, 2, 3})
     acceptor = cluster.acceptors[cluster.replicas[2]]
     acceptor.bury(cluster.record.name, 5)
-    assert acceptor.all_held() == (Held(cluster.record.name, buried_s=5),)
+    assert acceptor.all_entries() == (Held(cluster.record.name, buried_s=5),)
     # the two that know nothing of it, and the one that has buried it
     state = cluster.run(proposer(2).read(cluster.record), reach={3, 4, 5})
     assert state.deleted
     cluster.run(proposer(2).delete(cluster.record), reach={3})
     acceptor.forget(cluster.record.name)
-    assert acceptor.all_held() == ()
+    assert acceptor.all_entries() == ()
 
 
 def test_a_holder_finds_the_record_from_its_own_state():

@@ -15,7 +15,7 @@ from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.records import AcceptRecord, GetRecord, Replica
 from map_reduce.records.paxos import Held
 from map_reduce.records.record import Birth
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
 from map_reduce.records.store import MemoryRecordStore
 from map_reduce.transport.peers import Peers
@@ -65,7 +65,7 @@ class Late:
 
 
 def test_a_node_that_keeps_its_records_alone_does_not_run_out_of_time():
-    own = OwnReplica(Address("alone", 1), MemoryRecordStore())
+    own = LocalReplica(Address("alone", 1), MemoryRecordStore())
     me = Member(own.me.address, 1)
 
     def answer(request):
@@ -80,7 +80,7 @@ def test_a_node_that_keeps_its_records_alone_does_not_run_out_of_time():
             locate=lambda place: (me,),
             own=own,
             timeout_s=0.1,
-            dice=random.Random(1),
+            rng=random.Random(1),
             alone=True,
         )
         record = Birth(b"about", b"nonce", (own.me,)).record()
@@ -133,7 +133,7 @@ def test_a_node_learns_where_the_replicas_of_all_others_are():
     with RecordRing(3) as ring:
         records = ring.nodes[0].records
         records.forget_replicas()
-        records.look_for_replicas()
+        records.discover_replicas()
         moved = [Replica(Address("before", 1), node.own.me.identity) for node in ring.nodes]
         assert [records.place_of(one) for one in moved] == [n.me.address for n in ring.nodes]
 
@@ -173,7 +173,7 @@ def test_the_ring_is_searched_once_for_a_record_whose_members_do_not_answer(monk
             node.close()
         searches = []
         monkeypatch.setattr(ring.client, "_look_up", searches.append)
-        monkeypatch.setattr(ring.client._dice, "uniform", lambda least, most: least)
+        monkeypatch.setattr(ring.client._rng, "uniform", lambda least, most: least)
         with pytest.raises(Unreachable):
             ring.client.change(record, add_one)
         assert searches == [record]
@@ -275,7 +275,7 @@ def test_after_a_failed_write_no_reply_leaves_the_replica():
         stores[1].full = False
         assert first.renew()
         assert not first.failure
-        assert stores[1].appended == [*first.all_held()]
+        assert stores[1].appended == [*first.all_entries()]
         assert ring.client.change(record, add_one).changed
 
 

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from map_reduce.errors import NotListening
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
-from map_reduce.ring.invariants import RingStates, ring_of
+from map_reduce.ring.invariants import RingStates, index_by_member
 from map_reduce.ring.member import RingMember
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
-from simulation.ring.judge import state_of
+from simulation.ring.judge import neighbours_snapshot
 
 
 class SmallRing:
@@ -68,7 +68,9 @@ class SmallRing:
                     perform(member.reunite(), self.ask)
 
     def state(self) -> RingStates:
-        return ring_of([state_of(member) for member in self.up.values() if member.joined])
+        return index_by_member(
+            [neighbours_snapshot(member) for member in self.up.values() if member.joined]
+        )
 
     def owner(self, target: Identifier) -> Member:
         """By sorting: the brute-force twin of a lookup."""

@@ -6,7 +6,7 @@ from small_ring import SmallRing, settled
 
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.census import census
-from map_reduce.ring.invariants import broken, flaws
+from map_reduce.ring.invariants import compare_with_ideal, find_violations
 from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
@@ -25,7 +25,7 @@ def test_everybody_is_found_from_anywhere_once_in_ring_order():
         assert [place.member.address for place in found.places] == ring_order(ADDRESSES)
         assert len(ring.asked) == len(ADDRESSES)
         assert found.silent == ()
-        assert flaws(found.ring(), 3) == []
+        assert compare_with_ideal(found.ring(), 3) == []
         assert found.ring() == ring.state()
 
 
@@ -42,12 +42,12 @@ def test_the_dead_that_are_still_counted_on_are_named_with_the_reason():
     dead = ring.up.pop(ADDRESSES[5]).me
     found = perform(census([Address("gone", 1), ADDRESSES[0]]), ring.ask)
     assert [(each.member, each.why) for each in found.silent] == [(dead, f"{dead} does not answer")]
-    assert broken(found.ring()) == []
-    assert flaws(found.ring(), 4)
+    assert find_violations(found.ring()) == []
+    assert compare_with_ideal(found.ring(), 4)
     ring.rounds(20)
     after = perform(census([ADDRESSES[0]]), ring.ask)
     assert after.silent == ()
-    assert flaws(after.ring(), 4) == []
+    assert compare_with_ideal(after.ring(), 4) == []
 
 
 def test_a_restarted_member_that_others_still_name_counts_as_silent():
@@ -65,7 +65,7 @@ def test_both_of_two_rings_are_found_where_one_remembers_the_other():
     other.acquaintances.remember_seeds([ADDRESSES[0]])
     found = perform(census([ADDRESSES[7]]), ring.ask)
     assert len(found.places) == 4
-    assert any("2 rings" in text for text in broken(found.ring()))
+    assert any("2 rings" in text for text in find_violations(found.ring()))
 
 
 def test_a_cut_off_member_is_named():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.detector import Detector
+from map_reduce.ring.detector import FailureDetector
 
 PEER = Member(Address("peer", 1), 5)
 LATER = Member(Address("peer", 1), 6)
@@ -16,7 +16,7 @@ class Times:
 
     def __init__(self) -> None:
         self.now = 100.0
-        self.detector = Detector(lambda: self.now, dead_after_s=5.0)
+        self.detector = FailureDetector(lambda: self.now, dead_after_s=5.0)
 
     def pass_s(self, seconds: float) -> None:
         """In ticks of half a second, as in a process that runs."""
@@ -53,7 +53,7 @@ def test_any_sign_of_life_ends_both_verdicts(times: Times) -> None:
         times.detector.failed(PEER, refused=True)
     times.pass_s(6)
     assert times.detector.dead(PEER)
-    times.detector.heard(PEER)
+    times.detector.note_alive(PEER)
     assert not times.detector.dead(PEER)
     assert not times.detector.suspects(PEER)
 
@@ -62,7 +62,7 @@ def test_a_failure_after_a_sign_of_life_counts_anew(times: Times) -> None:
     for _ in range(3):
         times.detector.failed(PEER, refused=True)
     times.pass_s(4)
-    times.detector.heard(PEER)
+    times.detector.note_alive(PEER)
     for _ in range(3):
         times.detector.failed(PEER, refused=True)
     times.pass_s(2)
@@ -70,17 +70,17 @@ def test_a_failure_after_a_sign_of_life_counts_anew(times: Times) -> None:
 
 
 def test_a_later_incarnation_proves_the_earlier_dead_for_ever(times: Times) -> None:
-    times.detector.heard(LATER)
+    times.detector.note_alive(LATER)
     assert times.detector.dead(PEER)
     assert times.detector.ended(PEER)
-    times.detector.heard(PEER)  # a late message of the earlier one
+    times.detector.note_alive(PEER)  # a late message of the earlier one
     assert times.detector.dead(PEER)
     assert not times.detector.dead(LATER)
 
 
 def test_a_member_that_left_stays_dead_but_can_come_back_as_a_new_one(times: Times) -> None:
     times.detector.left(PEER)
-    times.detector.heard(PEER)
+    times.detector.note_alive(PEER)
     assert times.detector.dead(PEER)
     assert times.detector.suspects(PEER)
     assert not times.detector.suspects(LATER)
@@ -103,7 +103,7 @@ def test_no_verdict_by_an_observer_that_was_paused(times: Times) -> None:
 
 def test_verdicts_come_back_only_after_three_clean_ticks() -> None:
     now = [0.0]
-    detector = Detector(lambda: now[0], dead_after_s=0.0)
+    detector = FailureDetector(lambda: now[0], dead_after_s=0.0)
     now[0] += 10
     detector.tick()  # notices the pause
     for _ in range(3):

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance
-from map_reduce.ring.fingers import Fingers
+from map_reduce.ring.fingers import FingerTable
 
 CROWD = [Member(Address("peer", port), 1) for port in range(64)]
 
@@ -20,7 +20,7 @@ def test_a_round_finds_every_finger_behind_the_list(chosen: set[Member], listed:
     me, *_ = members = sorted(chosen)
     others = sorted(members, key=lambda m: distance(me.identifier, m.identifier))[1:]
     covered = others[:listed][-1].identifier
-    fingers = Fingers(me)
+    fingers = FingerTable(me)
     lookups = 0
     while (start := fingers.next_start(covered)) is not None:
         fingers.found(start, owner_of(start, members))
@@ -36,7 +36,7 @@ def test_a_round_finds_every_finger_behind_the_list(chosen: set[Member], listed:
 
 
 def test_a_start_that_was_not_found_is_skipped() -> None:
-    fingers = Fingers(CROWD[0])
+    fingers = FingerTable(CROWD[0])
     covered = Identifier((CROWD[0].identifier + 2**150) % RING_SIZE)
     first = fingers.next_start(covered)
     assert first is not None
@@ -45,7 +45,7 @@ def test_a_start_that_was_not_found_is_skipped() -> None:
 
 
 def test_the_forgotten_are_gone() -> None:
-    fingers = Fingers(CROWD[0])
+    fingers = FingerTable(CROWD[0])
     start = fingers.next_start(Identifier((CROWD[0].identifier + 1) % RING_SIZE))
     assert start is not None
     fingers.found(start, CROWD[1])

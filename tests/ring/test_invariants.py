@@ -9,8 +9,14 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import Address, Member, between
-from map_reduce.ring.invariants import RingStates, broken, flaws, principals, ring_of
-from simulation.ring.judge import lost_principals, unfounded
+from map_reduce.ring.invariants import (
+    RingStates,
+    compare_with_ideal,
+    find_violations,
+    index_by_member,
+    principals,
+)
+from simulation.ring.judge import lost_principals, unverified_pointers
 from simulation.ring.world import in_ring_order
 
 A, B, C, D = (Member(address, 1) for address in in_ring_order(4))
@@ -19,7 +25,7 @@ A, B, C, D = (Member(address, 1) for address in in_ring_order(4))
 def ring(places: dict[Member, str]) -> RingStates:
     """``{A: "d bc"}``: predecessor d, successors b and c."""
     names = {member.address.host: member for member in (A, B, C, D)}
-    return ring_of(
+    return index_by_member(
         Neighbours(member, names[text[0]], tuple(names[name] for name in text[2:]))
         for member, text in places.items()
     )
@@ -29,15 +35,17 @@ IDEAL = ring({A: "d bc", B: "a cd", C: "b da", D: "c ab"})
 
 
 def test_the_ideal_ring_has_no_flaw() -> None:
-    assert broken(IDEAL) == []
-    assert flaws(IDEAL, 2) == []
+    assert find_violations(IDEAL) == []
+    assert compare_with_ideal(IDEAL, 2) == []
     assert principals(IDEAL) == {A, B, C, D}
-    assert flaws(ring({A: "a a"}), 2) == []
+    assert compare_with_ideal(ring({A: "a a"}), 2) == []
 
 
 def test_a_wrong_list_and_a_wrong_predecessor_are_flaws() -> None:
-    assert any("successors" in flaw for flaw in flaws(IDEAL, 3))
-    assert flaws(ring({A: "b b", B: "b a"}), 2) == ["b:" + str(B.address.port) + flaw_of_b()]
+    assert any("successors" in flaw for flaw in compare_with_ideal(IDEAL, 3))
+    assert compare_with_ideal(ring({A: "b b", B: "b a"}), 2) == [
+        "b:" + str(B.address.port) + flaw_of_b()
+    ]
 
 
 def flaw_of_b() -> str:
@@ -45,19 +53,19 @@ def flaw_of_b() -> str:
 
 
 def test_r1_a_list_of_the_dead() -> None:
-    assert any(text.startswith("R1") for text in broken(ring({A: "d bc", D: "a ab"})))
+    assert any(text.startswith("R1") for text in find_violations(ring({A: "d bc", D: "a ab"})))
 
 
 def test_r2_disorder_repetition_and_self() -> None:
     for text in ("d cb", "d bb", "d ab"):
-        wrong = broken(ring({A: text, B: "a cd", C: "b da", D: "c ab"}))
+        wrong = find_violations(ring({A: text, B: "a cd", C: "b da", D: "c ab"}))
         assert any(line.startswith("R2") for line in wrong), text
 
 
 def test_r3_two_rings_and_a_ring_that_goes_round_twice() -> None:
-    two = broken(ring({A: "c c", C: "a a", B: "d d", D: "b b"}))
+    two = find_violations(ring({A: "c c", C: "a a", B: "d d", D: "b b"}))
     assert any("2 rings" in text for text in two)
-    twice = broken(ring({A: "d c", C: "a b", B: "c d", D: "b a"}))
+    twice = find_violations(ring({A: "d c", C: "a b", B: "c d", D: "b a"}))
     assert any("goes round 2 times" in text for text in twice)
 
 
@@ -71,7 +79,7 @@ def test_r5_a_skipped_member_is_no_principal() -> None:
 
 def test_r5_an_earlier_incarnation_does_not_stand_for_the_member() -> None:
     old = Member(B.address, 0)
-    states = ring_of(
+    states = index_by_member(
         [Neighbours(A, B, (old, C)), Neighbours(B, A, (C, A)), Neighbours(C, B, (A, B))]
     )
     assert B not in principals(states)
@@ -80,7 +88,7 @@ def test_r5_an_earlier_incarnation_does_not_stand_for_the_member() -> None:
 def test_r5_an_earlier_incarnation_that_ends_a_list_hides_no_skipped_member() -> None:
     """Else B would be a principal only for as long as C lives again."""
     old = Member(C.address, 0)
-    with_c = ring_of(
+    with_c = index_by_member(
         [
             Neighbours(D, C, (A, old)),
             Neighbours(A, D, (B, C)),
@@ -88,17 +96,17 @@ def test_r5_an_earlier_incarnation_that_ends_a_list_hides_no_skipped_member() ->
             Neighbours(C, B, (D, A)),
         ]
     )
-    without = ring_of([state for state in with_c.values() if state.member != C])
+    without = index_by_member([state for state in with_c.values() if state.member != C])
     assert B not in principals(with_c)
     assert B not in principals(without)
 
 
 def test_r6_a_pointer_from_nowhere() -> None:
     before = Neighbours(A, D, (B, C))
-    assert unfounded(before, Neighbours(A, D, (C, D)), ()) == [], "next in the list"
-    assert unfounded(before, Neighbours(A, D, (D,)), ()) != []
-    assert unfounded(before, Neighbours(A, D, (D,)), {D}) == [], "it just answered"
-    assert unfounded(before, Neighbours(A, C, (B, C)), ()) != []
+    assert unverified_pointers(before, Neighbours(A, D, (C, D)), ()) == [], "next in the list"
+    assert unverified_pointers(before, Neighbours(A, D, (D,)), ()) != []
+    assert unverified_pointers(before, Neighbours(A, D, (D,)), {D}) == [], "it just answered"
+    assert unverified_pointers(before, Neighbours(A, C, (B, C)), ()) != []
 
 
 ADDRESSES = [Address(f"n{number}", 1) for number in range(12)]
@@ -111,7 +119,7 @@ LISTS = st.dictionaries(
 @given(LISTS)
 def test_principals_are_those_that_no_pair_skips(lists: dict[Member, list[Member]]) -> None:
     """The definition, word by word, beside the count of runs."""
-    states = ring_of([Neighbours(m, m, tuple(named)) for m, named in lists.items()])
+    states = index_by_member([Neighbours(m, m, tuple(named)) for m, named in lists.items()])
     taken = {member.address: member for member in states}
     skipped = set()
     for member, named in lists.items():

@@ -12,19 +12,19 @@ from map_reduce.errors import Unreachable
 from map_reduce.messages import FindSuccessor
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.member import REUNITE_S_MAX
-from map_reduce.ring.service import Ring
+from map_reduce.ring.service import RingService
 
 A, B = Address("a", 1), Address("b", 1)
 
 
-def driven(ring: SmallRing, address: Address) -> Ring:
+def driven(ring: SmallRing, address: Address) -> RingService:
     """A new member in the hands of the real loop."""
     peers: Any = SimpleNamespace(ask=lambda ask, timeout_s=None: ring.ask(ask), timeout_s=0.5)
     clock = SimpleNamespace(now_s=lambda: ring.now)
-    return Ring(ring.new(address), peers, clock, interval_s=0.5)
+    return RingService(ring.new(address), peers, clock, interval_s=0.5)
 
 
-def rounds(ring: SmallRing, drivers: list[Ring], seconds: float) -> None:
+def rounds(ring: SmallRing, drivers: list[RingService], seconds: float) -> None:
     end = ring.now + seconds
     while ring.now < end:
         ring.now += 0.5

@@ -8,8 +8,8 @@ from small_ring import SmallRing, settled
 from map_reduce.errors import Refused, Unreachable
 from map_reduce.messages import Busy, Done, GetNeighbours, Neighbours, No, Notify, Ping, Pong
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.invariants import broken, flaws, is_ideal
-from map_reduce.ring.member import Standing
+from map_reduce.ring.invariants import compare_with_ideal, find_violations, is_ideal
+from map_reduce.ring.member import MemberStatus
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
@@ -31,11 +31,11 @@ def test_joiners_come_to_an_ideal_ring_and_no_step_breaks_it(size: int) -> None:
     ring.begin(A)
     for address in ADDRESSES[1:size]:
         ring.join(address, A)
-        assert broken(ring.state()) == []
+        assert find_violations(ring.state()) == []
         ring.rounds(1)
-        assert broken(ring.state()) == []
+        assert find_violations(ring.state()) == []
     ring.rounds(size + 2)
-    assert flaws(ring.state(), 4) == []
+    assert compare_with_ideal(ring.state(), 4) == []
 
 
 def test_every_place_has_exactly_one_owner() -> None:
@@ -110,7 +110,7 @@ def test_a_leaver_is_closed_over_at_once() -> None:
     ring = settled([A, B, C])
     leaver = ring.up[B]
     perform(leaver.leave(), ring.ask)
-    assert leaver.standing is Standing.LEFT
+    assert leaver.standing is MemberStatus.LEFT
     del ring.up[B]
     ring.rounds(3)
     assert is_ideal(ring.state(), 4)
@@ -188,9 +188,9 @@ def test_two_rings_that_remember_each_other_become_one() -> None:
         ring.rounds(40)
         assert is_ideal(ring.state(), 4)
     ring.up = everybody
-    assert broken(ring.state()), "two rings"
+    assert find_violations(ring.state()), "two rings"
     ring.rounds(20, reunite=True)
-    assert flaws(ring.state(), 4) == []
+    assert compare_with_ideal(ring.state(), 4) == []
 
 
 def test_a_member_that_finds_another_ring_learns_its_successor_at_once() -> None:

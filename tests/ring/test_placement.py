@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.ring.placement import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, BlockPlacement
 
 
 def members(count):
@@ -27,7 +27,7 @@ def owner_by_brute_force(ring, name):
 def test_the_owner_with_the_least_load_is_chosen_and_charged(count, known, blocks):
     ring = members(count)
     loads = dict(zip(ring, known, strict=False))
-    placement = Placement(ring, loads)
+    placement = BlockPlacement(ring, loads)
     for number, (choices, size) in enumerate(blocks):
         candidates = [f"block {number}~{choice}" for choice in range(choices)]
         owners = [owner_by_brute_force(ring, name) for name in candidates]
@@ -41,7 +41,7 @@ def test_the_owner_with_the_least_load_is_chosen_and_charged(count, known, block
 
 def fullest(ring, choices, blocks=8000):
     """How many times its share the fullest of the owners has."""
-    placement = Placement(ring)
+    placement = BlockPlacement(ring)
     for number in range(blocks):
         placement.choose([f"{number}~{choice}" for choice in range(choices)], 1)
     return max(placement.loads.values()) * len(ring) / blocks
@@ -57,7 +57,7 @@ def test_choices_balance_the_load_of_owners():
 
 def test_a_newcomer_without_load_gets_the_blocks():
     *old, new = ring = members(12)
-    placement = Placement(ring, dict.fromkeys(old, 10.0**6))
+    placement = BlockPlacement(ring, dict.fromkeys(old, 10.0**6))
     chosen = [
         placement.choose([names.input_block("job", number, choice) for choice in range(64)], 1)
         for number in range(50)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from map_reduce.blocks.service import Placing
+from map_reduce.blocks.service import BlockBalancer
 from map_reduce.messages import AttemptId, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.placement import CHOICES, Placement
+from map_reduce.ring.placement import CHOICES, BlockPlacement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 
@@ -17,24 +17,24 @@ def results(placing, first, count):
 
 
 def owned(placed):
-    owner = Placement(MEMBERS).owner
+    owner = BlockPlacement(MEMBERS).owner
     return [sum(owner(name) == member for name in placed) for member in MEMBERS]
 
 
 def test_results_are_spread_over_the_nodes_that_are_known():
-    placing = Placing(lambda: MEMBERS)
+    placing = BlockBalancer(lambda: MEMBERS)
     placed = [*results(placing, 0, 400)]
     assert max(owned(placed)) < 1.6 * 50
 
 
 def test_a_joiner_gets_more_until_it_has_as_much():
     known = MEMBERS[:7]
-    placing = Placing(lambda: known)
+    placing = BlockBalancer(lambda: known)
     for _ in results(placing, 0, 200):
         pass
     known = MEMBERS
     placed = [*results(placing, 200, 60)]
-    ring = Placement(MEMBERS)
+    ring = BlockPlacement(MEMBERS)
     could = sum(
         MEMBERS[7] in {ring.owner(f"job/result/{task}.1.0{end}") for end in ("", "~1", "~2", "~3")}
         for task in range(200, 260)
@@ -44,5 +44,5 @@ def test_a_joiner_gets_more_until_it_has_as_much():
 
 
 def test_without_a_ring_results_have_their_first_names():
-    placing = Placing(list)
+    placing = BlockBalancer(list)
     assert [*results(placing, 3, 1)] == [names.result(AttemptId("job", "reduce", 3, 0))]

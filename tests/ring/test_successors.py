@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.successors import goes_round, truncated
+from map_reduce.ring.successors import covers_whole_ring, truncate_successors
 from simulation.ring.world import in_ring_order
 
 MEMBERS = [Member(address, 1) for address in in_ring_order(8)]
@@ -16,20 +16,20 @@ members = st.sampled_from(MEMBERS)
 
 
 def test_a_list_ends_before_its_owner() -> None:
-    assert truncated(A, B, (C, D, A, B), 16) == (B, C, D)
+    assert truncate_successors(A, B, (C, D, A, B), 16) == (B, C, D)
 
 
 def test_a_list_ends_before_an_earlier_incarnation_of_its_owner() -> None:
-    assert truncated(A, B, (C, Member(A.address, 0), D), 16) == (B, C)
+    assert truncate_successors(A, B, (C, Member(A.address, 0), D), 16) == (B, C)
 
 
 def test_a_list_is_no_longer_than_allowed() -> None:
-    assert truncated(A, B, (C, D), 2) == (B, C)
+    assert truncate_successors(A, B, (C, D), 2) == (B, C)
 
 
 def test_successors_out_of_order_are_left_out() -> None:
-    assert truncated(A, C, (B, D), 16) == (C,)
-    assert truncated(A, B, (B, C), 16) == (B,)
+    assert truncate_successors(A, C, (B, D), 16) == (C,)
+    assert truncate_successors(A, B, (B, C), 16) == (B,)
 
 
 @given(members, members, st.lists(members), st.integers(1, 6))
@@ -38,7 +38,7 @@ def test_any_list_is_ordered_short_and_without_its_owner(
 ) -> None:
     if head == owner:
         return
-    chain = truncated(owner, head, rest, length_max)
+    chain = truncate_successors(owner, head, rest, length_max)
     ways = [distance(owner.identifier, member.identifier) for member in chain]
     assert ways == sorted(set(ways))
     assert owner not in chain
@@ -47,9 +47,9 @@ def test_any_list_is_ordered_short_and_without_its_owner(
 
 
 def test_a_list_goes_round_if_it_names_its_owner_in_order() -> None:
-    assert goes_round(A, B, (C, A))
-    assert goes_round(A, B, (A,))
-    assert not goes_round(A, B, (C, D))
-    assert not goes_round(A, C, (B, A))
-    assert not goes_round(A, B, ())
-    assert goes_round(Member(Address("a", A.address.port), 2), B, (A,))
+    assert covers_whole_ring(A, B, (C, A))
+    assert covers_whole_ring(A, B, (A,))
+    assert not covers_whole_ring(A, B, (C, D))
+    assert not covers_whole_ring(A, C, (B, A))
+    assert not covers_whole_ring(A, B, ())
+    assert covers_whole_ring(Member(Address("a", A.address.port), 2), B, (A,))

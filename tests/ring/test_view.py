@@ -140,7 +140,7 @@ def test_older_news_of_a_forgotten_member_is_ignored() -> None:
 
 def test_a_member_refutes_the_news_that_it_is_gone() -> None:
     view = MembershipView(ME)
-    view.tell_nothing()
+    view.clear_news()
     assert merged(view, gone(ME, 4)) == [ME]
     assert view.news(100.0) == (living(ME, 5),)
     assert merged(view, gone(ME, 4)) == [], "once is enough"
@@ -161,7 +161,7 @@ def test_a_message_of_it_refutes_its_death() -> None:
     merged(view, living(A))
     view.gone(A, since_s=90.0)
     assert view.living() == ()
-    view.heard(A, 100.0)
+    view.note_alive(A, 100.0)
     assert view.sighting(A.address, 100.0) == living(A, 1)
 
 
@@ -173,7 +173,7 @@ def test_a_member_that_asks_learns_that_it_is_called_gone() -> None:
 
 def test_news_is_sent_latest_first_and_a_limited_number_of_times() -> None:
     view = MembershipView(ME)
-    view.tell_nothing()
+    view.clear_news()
     merged(view, living(A))
     merged(view, living(B))
     assert view.news(100.0) == (living(B), living(A))

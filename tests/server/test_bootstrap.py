@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ConfigError, Refused
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import TURN_S, in_turn, join_or_found
+from map_reduce.server.bootstrap import TURN_S, join_or_create, sort_addresses
 from map_reduce.server.hostnames import (
     NAME_S_MAX,
     SEEDS_AT_A_TIME,
-    NamedSeeds,
-    all_behind,
+    SeedResolver,
     await_name,
-    own_addresses_of,
+    expand_seeds,
     own_host,
+    resolve_own_host,
 )
 
 A, B, C = (Address(f"10.0.0.{number}", 9000) for number in (2, 9, 10))
@@ -47,7 +47,7 @@ class Story:
         self.now += seconds
 
     def run(self, me: Address, seeds: Sequence[Address]) -> str:
-        join_or_found(me, seeds, self.join, self.found, now_s=lambda: self.now, wait_s=self.wait)
+        join_or_create(me, seeds, self.join, self.found, now_s=lambda: self.now, wait_s=self.wait)
         return self.end
 
 
@@ -83,7 +83,7 @@ def test_a_ring_that_the_node_does_not_fit_into_is_an_error_and_no_reason_to_beg
         raise ConfigError("replicas is 5 here and 3 there")
 
     with pytest.raises(ConfigError, match="replicas"):
-        join_or_found(A, [B], join, lambda: pytest.fail("it began one"))
+        join_or_create(A, [B], join, lambda: pytest.fail("it began one"))
 
 
 @given(st.integers(2, 40), st.integers(0, 39))
@@ -98,7 +98,7 @@ def test_everybody_is_asked_in_the_end_a_few_at_a_time(nodes: int, me: int) -> N
 
 def test_turns_go_by_number_and_names_come_last() -> None:
     name = Address("node", 9000)
-    assert in_turn([name, C, B, A, B]) == [A, B, C, name]
+    assert sort_addresses([name, C, B, A, B]) == [A, B, C, name]
 
 
 def test_a_name_of_several_addresses_stands_for_all_of_them() -> None:
@@ -110,7 +110,7 @@ def test_a_name_of_several_addresses_stands_for_all_of_them() -> None:
             raise OSError("no such name")
         return names[host]
 
-    assert all_behind(seeds, resolve) == [A, B, *seeds]
+    assert expand_seeds(seeds, resolve) == [A, B, *seeds]
 
 
 def test_the_own_host_is_as_given_or_what_the_machine_is_called() -> None:
@@ -143,22 +143,22 @@ def test_a_node_waits_until_its_name_no_longer_has_the_address_of_another_machin
     elsewhere = "192.0.2.1"  # reserved for documentation: no machine has it
 
     def resolve(host: str) -> Sequence[str]:
-        return own_addresses_of(host, lambda host: ["127.0.0.1" if story.now > 20 else elsewhere])
+        return resolve_own_host(host, lambda host: ["127.0.0.1" if story.now > 20 else elsewhere])
 
     clock = {"now_s": lambda: story.now, "wait_s": story.wait}
     await_name(["pod-0"], resolve, **clock)
     assert story.now == pytest.approx(20, abs=2)
     with pytest.raises(OSError, match=f"none of this machine: it stands for {elsewhere}"):
-        own_addresses_of("pod-0", lambda host: [elsewhere])
-    assert own_addresses_of("pod-0", lambda host: [elsewhere, "127.0.0.1"]) == ["127.0.0.1"]
-    assert own_addresses_of(elsewhere, lambda host: [host]) == [elsewhere], "it is not a name"
+        resolve_own_host("pod-0", lambda host: [elsewhere])
+    assert resolve_own_host("pod-0", lambda host: [elsewhere, "127.0.0.1"]) == ["127.0.0.1"]
+    assert resolve_own_host(elsewhere, lambda host: [host]) == [elsewhere], "it is not a name"
 
 
 def test_names_are_looked_up_again_until_all_nodes_behind_them_are_known() -> None:
     behind = {"node": ["10.0.0.2"]}
     remembered: set[Address] = set()
     seeds = [Address("node", 9000), C]
-    named = NamedSeeds(seeds, remembered.update, lambda host: behind[host])
+    named = SeedResolver(seeds, remembered.update, lambda host: behind[host])
     pauses = []
     for others in (["10.0.0.2"], ["10.0.0.2", "10.0.0.9", "10.0.0.10"]):
         behind["node"] = others
@@ -166,4 +166,4 @@ def test_names_are_looked_up_again_until_all_nodes_behind_them_are_known() -> No
         named.step()
     assert {A, B, C} <= remembered
     assert pauses == [2.0, 4.0]
-    assert NamedSeeds([A, B], remembered.update).names == []
+    assert SeedResolver([A, B], remembered.update).names == []

@@ -11,7 +11,7 @@ import pytest
 # As process 1 does, a subreaper gets the orphans of those below it.
 PROGRAM = """
 import ctypes, os, signal, sys, time
-from map_reduce.cli.init_process import let_node_be_second
+from map_reduce.cli.init_process import fork_if_init_process as let_node_be_second
 
 os.getpid = lambda: 1
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0

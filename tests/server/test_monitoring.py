@@ -17,7 +17,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from map_reduce.errors import ConfigError, Unreachable
-from map_reduce.jobs.executor.work_totals import WorkDone
+from map_reduce.jobs.executor.work_totals import WorkCounter
 from map_reduce.messages import Counts, Failed, Failure, MapOutput, OutputPart, ReduceOutput
 from map_reduce.messages.identifiers import Address
 from map_reduce.server import monitoring
@@ -31,8 +31,8 @@ ROOT = Path(__file__).resolve().parents[2]
 METRIC = r"\b(?:map_reduce|process)_[a-z_]+"
 
 
-def work() -> WorkDone:
-    done = WorkDone()
+def work() -> WorkCounter:
+    done = WorkCounter()
     counts = Counts(bytes_in=100, spilled_bytes=7, user_s=0.5)
     done.attempt_ended("map", MapOutput("secret name", (1,), counts))
     done.attempt_ended("map", Failed(Failure("MapError", "a user's text"), retry=True))
@@ -57,7 +57,7 @@ FINE = Vitals(
     disk_free_bytes=1 << 40,
     certificates_end_at_s=2e9,
     jobs={"map": 1},
-    done=work().so_far(),
+    done=work().totals(),
 )
 
 
@@ -116,7 +116,7 @@ def test_health_has_the_words_for_what_is_wrong(server: MonitoringServer) -> Non
 def test_a_frozen_node_is_noticed(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitoring, "LOOK_S_MAX", 0.1)
+    monkeypatch.setattr(monitoring, "REFRESH_S_MAX", 0.1)
     thaw = threading.Event()
 
     def look() -> Vitals:
@@ -131,7 +131,7 @@ def test_a_frozen_node_is_noticed(
         assert len(looking) == 1, "all who ask wait for one look"
     finally:
         thaw.set()
-    monkeypatch.setattr(monitoring, "LOOK_S_MAX", 30.0)
+    monkeypatch.setattr(monitoring, "REFRESH_S_MAX", 30.0)
     assert ask(server.address, "/health").status == 200
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from map_reduce.blocks.disk_space import DiskRoom, DiskSpace
+from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.health import STUCK_AFTER_S, TOLD_AFTER_S, NodeHealth, in_days
-from map_reduce.server.node_count import Headcount
+from map_reduce.server.health import LOG_AFTER_S, STUCK_AFTER_S, NodeHealth, format_days
+from map_reduce.server.node_count import NodeCounter
 
 A, B, C, D = (Member(Address("n", port), 1) for port in range(1, 5))
 MIB = 1 << 20
@@ -25,7 +25,9 @@ def health_of(**parts: Any) -> NodeHealth:
     well: dict[str, Any] = {
         "own": SimpleNamespace(failure=""),
         "repair": SimpleNamespace(lateness=lambda: ""),
-        "room": DiskRoom([Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, 1 << 40)),
+        "room": DiskSpaceMonitor(
+            [Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, 1 << 40)
+        ),
         "why_cut_off": lambda: "",
         "expires_at_s": lambda: None,
         "now_s": Clock(),
@@ -54,7 +56,7 @@ def asked(logged: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member
 
 
 def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> None:
-    count = Headcount({C}.__contains__, tmp_path)
+    count = NodeCounter({C}.__contains__, tmp_path)
     count.update([A, B, C])
     count.update([A, B])  # also one that was stopped: its data is still there
     assert count.count() == (2, 3, (C.address,), {A.address, B.address})
@@ -63,11 +65,11 @@ def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> N
     count.update([A, B])
     count.accept()
     assert count.count()[:3] == (2, 2, ()), "at once, not at the next look"
-    assert Headcount({C}.__contains__, tmp_path).last.wanted == 2
+    assert NodeCounter({C}.__contains__, tmp_path).last.wanted == 2
 
 
 def test_a_node_that_has_just_died_is_not_missed_if_fewer_are_accepted(tmp_path: Path) -> None:
-    count = Headcount(lambda member: False, tmp_path)
+    count = NodeCounter(lambda member: False, tmp_path)
     count.update([A, B, C])
     count.accept()
     count.update([A, B])
@@ -80,7 +82,7 @@ def test_without_data_folders_a_node_that_leaves_is_not_missed_also_if_that_is_k
     None
 ):
     left: set[Member] = set()
-    count = Headcount(left.__contains__)
+    count = NodeCounter(left.__contains__)
     count.update([A, B, C])
     left.add(C)
     count.update([A, B])
@@ -93,13 +95,13 @@ def test_without_data_folders_a_node_that_leaves_is_not_missed_also_if_that_is_k
 
 
 def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_path: Path) -> None:
-    count = Headcount({B, C}.__contains__, tmp_path, ports)
+    count = NodeCounter({B, C}.__contains__, tmp_path, ports)
     count.update([A, B, C])
     count.update([A, B])
     count.update([A])
     moved = Member(Address("n", 9), 2)
     logged = {A: 1, B: 2}
-    again = Headcount(lambda member: False, tmp_path, asked(logged))
+    again = NodeCounter(lambda member: False, tmp_path, asked(logged))
     again.update([A, B])
     assert again.count()[:3] == (2, 3, (C.address,))
     again.update([A, moved])
@@ -111,26 +113,26 @@ def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_pa
 
 
 def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: Path) -> None:
-    Headcount(lambda member: False, tmp_path, ports).update([A, B, C, D])
+    NodeCounter(lambda member: False, tmp_path, ports).update([A, B, C, D])
     logged: dict[Member, int] = {}
-    count = Headcount(lambda member: False, tmp_path, asked(logged))
+    count = NodeCounter(lambda member: False, tmp_path, asked(logged))
     count.update([A, B])
     assert count.count()[:3] == (2, 4, ()), "none has told which one it is"
     logged |= {A: 3, B: 4}
     count.update([A, B])
     assert count.count().missing == (A.address, B.address)
-    health = health_of(headcount=count)
+    health = health_of(node_counter=count)
     assert [problem.text for problem in health.problems()] == [
         "2 of 4 nodes are in the ring; missing: the node that was at n:1, the node that was at n:2"
     ]
 
 
 def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
-    count = Headcount(lambda member: False)
+    count = NodeCounter(lambda member: False)
     count.update([A, B, C])
     count.update([A])
     frozen = {C.address}
-    health = health_of(headcount=count, is_frozen=frozen.__contains__)
+    health = health_of(node_counter=count, is_frozen=frozen.__contains__)
     health.step()
     logged = "1 of 3 nodes are in the ring; missing: n:2; frozen or overloaded: n:3"
     assert [problem.text for problem in health.problems()] == [logged]
@@ -142,7 +144,7 @@ def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
 
 def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:
     (tmp_path / "nodes").write_text("3\n")
-    count = Headcount(lambda member: False, tmp_path)
+    count = NodeCounter(lambda member: False, tmp_path)
     count.update([A, B])
     assert count.count()[:3] == (2, 3, ())
 
@@ -152,7 +154,7 @@ def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:
 
 def test_a_disk_fills_and_has_room_again() -> None:
     disk = DiskSpace(100_000 * MIB, 50_000 * MIB)
-    room = DiskRoom([Path("data")], 256, lambda folder: disk)
+    room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
     assert (room.refusal(), room.shortage()) == ("", "")
     disk = disk._replace(free_bytes=2000 * MIB)
     assert not room.refusal()
@@ -170,7 +172,7 @@ def test_a_disk_fills_and_has_room_again() -> None:
 def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
-    room = DiskRoom([folder], 0)
+    room = DiskSpaceMonitor([folder], 0)
     assert not room.refusal()
     folder.rmdir()
     assert "see that its disk is mounted" in room.refusal()
@@ -184,12 +186,12 @@ def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) 
     [(3.2, "in 3 days"), (-1 / 24, "1 hour ago"), (0.01, "in less than an hour")],
 )
 def test_times_are_reported_in_words(days: float, text: str) -> None:
-    assert in_days(days) == text
+    assert format_days(days) == text
 
 
 def test_of_a_small_disk_little_is_kept_free() -> None:
     disk = DiskSpace(64 * MIB, 7 * MIB)
-    room = DiskRoom([Path("data")], 256, lambda folder: disk)
+    room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
     assert not room.refusal()
     disk = disk._replace(free_bytes=6 * MIB)
     assert room.refusal()
@@ -202,17 +204,19 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     caplog.set_level(logging.WARNING)
     clock = Clock()
     own, late = SimpleNamespace(failure=""), [""]
-    loop: Any = SimpleNamespace(name="map-reduce-ring", in_step_s=STUCK_AFTER_S)
+    loop: Any = SimpleNamespace(name="map-reduce-ring", step_elapsed_s=STUCK_AFTER_S)
     repair: Any = SimpleNamespace(lateness=lambda: late[0])
     free = [50_000 * MIB]
     ends_at_s: list[float | None] = [None]
     cut_off = [""]
-    count = Headcount(lambda member: False)
+    count = NodeCounter(lambda member: False)
     health = health_of(
         own=own,
         repair=repair,
-        room=DiskRoom([Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, free[0])),
-        headcount=count,
+        room=DiskSpaceMonitor(
+            [Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, free[0])
+        ),
+        node_counter=count,
         why_cut_off=lambda: cut_off[0],
         expires_at_s=lambda: ends_at_s[0],
         now_s=clock,
@@ -224,11 +228,11 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     count.update([A])
     own.failure, late[0], free[0] = "No space left", "blocks have had too few copies", 0
     ends_at_s[0] = time.time() + 13.1 * 86400
-    loop.in_step_s += 1
+    loop.step_elapsed_s += 1
     stuck = health.problems()[0]
     assert stuck.word == "ring"
     assert "map-reduce-ring has been stuck for 61 s" in stuck.text
-    loop.in_step_s, cut_off[0] = 0.0, "n:1 is cut off"
+    loop.step_elapsed_s, cut_off[0] = 0.0, "n:1 is cut off"
     assert health.problems()[0].text == "n:1 is cut off"
     cut_off[0] = ""
     found = {problem.word: problem.text for problem in health.problems()}
@@ -238,7 +242,7 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     ends_at_s[0] = time.time() - 3600
     health.step()
     assert not caplog.records, "it may pass"
-    clock.now += TOLD_AFTER_S
+    clock.now += LOG_AFTER_S
     for _ in range(3):
         health.step()
     assert len(caplog.records) == 5
@@ -260,7 +264,7 @@ def test_certificates_that_end_are_reported_again_at_their_end(
         own=nothing,  # type: ignore[arg-type]
         repair=nothing,  # type: ignore[arg-type]
         room=nothing,  # type: ignore[arg-type]
-        headcount=Headcount(lambda member: False),
+        node_counter=NodeCounter(lambda member: False),
         why_cut_off=lambda: "",
         expires_at_s=lambda: ends_at_s[0],
         now_s=clock,
@@ -268,7 +272,7 @@ def test_certificates_that_end_are_reported_again_at_their_end(
     for ends_at_s[0] in (time.time() + 3600, time.time() - 1):
         for _ in range(3):
             health.step()
-            clock.now += TOLD_AFTER_S
+            clock.now += LOG_AFTER_S
     first, second = caplog.messages
     assert "certificates end in 1 hour" in first
     assert "certificates ended less than an hour ago" in second

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from map_reduce.util import fs
-from map_reduce.util.scratch import PREFIX, Scratch
+from map_reduce.util.scratch import PREFIX, ScratchFolder
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def temporary(tmp_path, monkeypatch):
 
 
 def test_it_is_there_until_it_is_closed(temporary):
-    scratch = Scratch()
+    scratch = ScratchFolder()
     folder = scratch.folder("blocks")
     (folder / "x").write_text("x")
     assert folder.parent.parent == temporary
@@ -27,8 +27,8 @@ def test_it_is_there_until_it_is_closed(temporary):
 
 
 def test_a_living_nodes_folder_is_left_alone(temporary):
-    one = Scratch()
-    two = Scratch()
+    one = ScratchFolder()
+    two = ScratchFolder()
     assert one.path.exists()
     one.close()
     two.close()
@@ -36,14 +36,14 @@ def test_a_living_nodes_folder_is_left_alone(temporary):
 
 def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
     code = (
-        "import os, signal; from map_reduce.util.scratch import Scratch;"
+        "import os, signal; from map_reduce.util.scratch import ScratchFolder as Scratch;"
         "Scratch().folder('blocks'); os.kill(os.getpid(), signal.SIGKILL)"
     )
     environ = {"TMPDIR": str(temporary), "PYTHONPATH": ":".join(sys.path)}
     subprocess.run([sys.executable, "-c", code], env=environ, check=False)
     (abandoned,) = temporary.iterdir()
     assert abandoned.name.startswith(PREFIX)
-    scratch = Scratch()
+    scratch = ScratchFolder()
     assert list(temporary.iterdir()) == [scratch.path]
     scratch.close()
 
@@ -58,12 +58,12 @@ def test_a_folder_is_never_seen_without_its_lock(temporary, monkeypatch):
         lock(file, how)
 
     monkeypatch.setattr(fs.fcntl, "flock", look_and_lock)
-    Scratch().close()
+    ScratchFolder().close()
     assert looked == [[False]]
 
 
 def test_folders_of_others_are_not_touched(temporary):
     (temporary / f"{PREFIX}without-a-lock").mkdir()
     (temporary / "something-else").mkdir()
-    Scratch().close()
+    ScratchFolder().close()
     assert len(list(temporary.iterdir())) == 2

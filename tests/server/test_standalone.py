@@ -11,8 +11,8 @@ import pytest
 
 from map_reduce import reducers
 from map_reduce.blocks import disk_space
-from map_reduce.blocks.disk_space import DiskRoom
-from map_reduce.blocks.repair import Repair, RepairPace
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.repair import BlockRepair, RepairPace
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import NotListening
@@ -29,9 +29,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
-from map_reduce.server.clustered import ring_of
+from map_reduce.server.clustered import build_ring
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.standalone import LoneRepair, LoneRing, LoneTransport
+from map_reduce.server.standalone import StandaloneRepair, StandaloneRing, StandaloneTransport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
 
@@ -40,12 +40,12 @@ JOB = f"{3:064x}"
 
 
 def peers() -> Peers:
-    return Peers(LoneTransport(), timeout_s=1, me=ME)
+    return Peers(StandaloneTransport(), timeout_s=1, me=ME)
 
 
 def test_a_lone_ring_answers_as_a_ring_of_one_node() -> None:
     clock, cluster = MonotonicClock(), ClusterConfig()
-    lone, whole = LoneRing(peers(), clock, cluster), ring_of(peers(), clock, cluster)
+    lone, whole = StandaloneRing(peers(), clock, cluster), build_ring(peers(), clock, cluster)
     whole.create()
     assert lone.view() == whole.view()
     assert lone.members() == whole.members()
@@ -56,12 +56,14 @@ def test_a_lone_ring_answers_as_a_ring_of_one_node() -> None:
         assert lone.handle(message, None) == whole.handle(message, None)
 
 
-def lone(store: MemoryBlockStore, *given: Any) -> LoneRepair:
-    return LoneRepair(ME, store, MonotonicClock(), NodeConfig(), *given, DiskRoom([Path("/")], 0))
+def lone(store: MemoryBlockStore, *given: Any) -> StandaloneRepair:
+    return StandaloneRepair(
+        ME, store, MonotonicClock(), NodeConfig(), *given, DiskSpaceMonitor([Path("/")], 0)
+    )
 
 
-def whole(store: MemoryBlockStore, end_job: Any, changed: Any) -> Repair:
-    return Repair(
+def whole(store: MemoryBlockStore, end_job: Any, changed: Any) -> BlockRepair:
+    return BlockRepair(
         peers=peers(),
         view=lambda: (ME, (ME,)),
         store=store,
@@ -75,7 +77,7 @@ def whole(store: MemoryBlockStore, end_job: Any, changed: Any) -> Repair:
 
 @pytest.mark.parametrize("repair_of", [lone, whole])
 def test_no_block_of_an_ended_job_comes_back(
-    repair_of: Callable[..., LoneRepair | Repair],
+    repair_of: Callable[..., StandaloneRepair | BlockRepair],
 ) -> None:
     """With neighbours and without: the same answers to the same requests."""
     ended: list[tuple[str, bool]] = []
@@ -101,7 +103,7 @@ def test_no_block_of_an_ended_job_comes_back(
 
 def test_no_other_node_can_be_asked() -> None:
     with pytest.raises(NotListening):
-        LoneTransport().call(Address("other", 1), Request("", None, Ping()), 1.0)
+        StandaloneTransport().call(Address("other", 1), Request("", None, Ping()), 1.0)
 
 
 def test_a_script_with_a_data_folder_keeps_its_input_on_a_disk_that_is_nearly_full(

@@ -13,9 +13,9 @@ import pytest
 from message_samples import sample
 
 from map_reduce import ServerInterface
-from map_reduce.client.dashboard.script_source import ScriptsShown
+from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.errors import JobLostError
-from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -30,11 +30,11 @@ from map_reduce.messages import (
 from map_reduce.messages.timeouts import SHOWN_S_MAX
 from map_reduce.server.status_file import (
     LINES_MAX,
-    LOOKED_AT,
-    LOOKED_AT_S,
-    Showing,
-    command_here,
-    look,
+    VIEWER_FILE,
+    VIEWER_VALID_S,
+    StatusFileWriter,
+    current_command,
+    read_status_files,
 )
 from map_reduce.util.user_folders import scripts_folder
 
@@ -51,39 +51,39 @@ def answer(request: Request) -> Message:
     return msgspec.structs.replace(status_file, job_id=JOB)
 
 
-def printed() -> TaskOutputs:
+def printed() -> PrintedLines:
     """By the tasks of that job."""
-    outputs = TaskOutputs()
+    outputs = PrintedLines()
     lines = [WrittenLine("map", 0, 0, 0, n, 0.0, f"<b>{n}", True) for n in range(LINES_MAX + 9)]
     outputs.add(JOB, lines)
     return outputs
 
 
 def files(folder: Path) -> list[str]:
-    return [path.name for path in folder.iterdir() if path.name != LOOKED_AT]
+    return [path.name for path in folder.iterdir() if path.name != VIEWER_FILE]
 
 
 def test_nothing_is_written_without_a_dashboard(tmp_path: Path) -> None:
-    showing = Showing(answer, printed(), lambda: tmp_path)
+    showing = StatusFileWriter(answer, printed(), lambda: tmp_path)
     showing.step()
     assert files(tmp_path) == []
-    (tmp_path / LOOKED_AT).touch()
-    os.utime(tmp_path / LOOKED_AT, (0, 0))  # somebody did, long ago
+    (tmp_path / VIEWER_FILE).touch()
+    os.utime(tmp_path / VIEWER_FILE, (0, 0))  # somebody did, long ago
     showing.step()
     assert files(tmp_path) == []
 
 
 def test_a_watcher_sees_jobs_without_their_results(tmp_path: Path) -> None:
-    showing = Showing(answer, printed(), lambda: tmp_path)
-    assert list(look(tmp_path)) == []
+    showing = StatusFileWriter(answer, printed(), lambda: tmp_path)
+    assert list(read_status_files(tmp_path)) == []
     showing.step()
-    (script,) = look(tmp_path)
+    (script,) = read_status_files(tmp_path)
     (job,) = script.jobs
     assert (script.pid, job.status.job_id, job.status.parts) == (os.getpid(), JOB, ())
     (name,) = files(tmp_path)
     assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o600
-    os.utime(tmp_path / LOOKED_AT, (0, 0))
-    showing._seen_s -= LOOKED_AT_S
+    os.utime(tmp_path / VIEWER_FILE, (0, 0))
+    showing._seen_s -= VIEWER_VALID_S
     showing._touched_ns = 0
     showing.step()
     assert files(tmp_path) == [], "nobody looks any more"
@@ -94,7 +94,7 @@ def test_the_file_of_a_dead_script_is_removed(tmp_path: Path) -> None:
     left.write_bytes(b"")
     os.utime(left, (left.stat().st_mtime - SHOWN_S_MAX - 1,) * 2)
     damaged.write_bytes(b"\xff")
-    assert list(look(tmp_path)) == []
+    assert list(read_status_files(tmp_path)) == []
     assert files(tmp_path) == ["host-2"]
 
 
@@ -105,7 +105,7 @@ def test_a_missing_home_folder_is_looked_up_only_once() -> None:
         tries.append(1)
         raise RuntimeError("Could not determine home directory.")
 
-    showing = Showing(answer, printed(), no_home)
+    showing = StatusFileWriter(answer, printed(), no_home)
     showing.step()
     showing.step()
     assert len(tries) == 1
@@ -115,9 +115,9 @@ def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
-    shown = ScriptsShown(None)
+    shown = ScriptSource(None)
     assert shown.answer("jobs")["jobs"] == []
-    showing = Showing(answer, printed(), scripts_folder)
+    showing = StatusFileWriter(answer, printed(), scripts_folder)
     showing.step()
     status_file = shown.answer("jobs")
     assert [job["id"] for job in status_file["jobs"]] == [JOB]
@@ -140,17 +140,17 @@ def test_the_command_is_reported_as_a_shell_takes_it(monkeypatch: pytest.MonkeyP
     main = sys.modules["__main__"]
     monkeypatch.setattr(main, "__spec__", None)
     monkeypatch.setattr(sys, "argv", ["my jobs.py", "it's"])
-    assert shlex.split(command_here()) == ["python", "my jobs.py", "it's"]
+    assert shlex.split(current_command()) == ["python", "my jobs.py", "it's"]
     monkeypatch.setattr(sys, "argv", ["/usr/bin/map-reduce", "run", "*.log"])
-    assert command_here() == "map-reduce run '*.log'"
+    assert current_command() == "map-reduce run '*.log'"
     monkeypatch.setattr(sys, "argv", ["jobs.py", "--count=3", ""])
-    assert command_here() == "python jobs.py --count=3 ''"
+    assert current_command() == "python jobs.py --count=3 ''"
     monkeypatch.setattr(sys, "argv", ["jobs.py", "--count=3"])
-    assert command_here() == "python jobs.py --count=3"
+    assert current_command() == "python jobs.py --count=3"
     monkeypatch.setattr(sys, "argv", ["jobs.py", "x" * 5000])
-    assert command_here() == ""
+    assert current_command() == ""
     monkeypatch.setattr(sys, "argv", [""])  # a shell of Python's
-    assert command_here() == ""
+    assert current_command() == ""
 
 
 def test_a_short_script_leaves_a_description_for_an_open_dashboard(
@@ -158,9 +158,9 @@ def test_a_short_script_leaves_a_description_for_an_open_dashboard(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     folder = scripts_folder()
-    assert not [*look(folder)]  # the page is open from here on
+    assert not [*read_status_files(folder)]  # the page is open from here on
     with ServerInterface(quiet=True, slots=1) as server:
         job = server.startup(["a b"], lambda n, text: [(text, n)], lambda text, numbers: numbers)
         assert job.result(60) == {"a b": [0]}
-    (status_file,) = look(folder)
+    (status_file,) = read_status_files(folder)
     assert (status_file.pid, status_file.ended) == (os.getpid(), True)

@@ -9,7 +9,7 @@ import pytest
 from map_reduce import ServerInterface
 from map_reduce.errors import ConfigError
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.worker_pool import NICENESS, prepare, workplace
+from map_reduce.server.worker_pool import NICENESS, open_pool, start_workers_early
 from map_reduce.workers.confinement import Limits
 
 
@@ -22,9 +22,11 @@ def test_every_setting_of_workers_reaches_them() -> None:
         worker_variables="A, B C",
     )
     assert len(Limits._fields) == 4  # a new one is to be in this test
-    with contextlib.closing(prepare("127.0.0.1:1", ClusterConfig(hash_seed=5), config)) as begun:
+    with contextlib.closing(
+        start_workers_early("127.0.0.1:1", ClusterConfig(hash_seed=5), config)
+    ) as begun:
         launch = begun.spawner.launch
-        with contextlib.closing(workplace(begun, config).pool) as pool:
+        with contextlib.closing(open_pool(begun, config).pool) as pool:
             assert pool.slots == 2
     assert launch.limits == Limits(100, 7, 300, 2)
     assert launch.variables == {"A", "B", "C"}
@@ -47,7 +49,7 @@ def test_workers_of_a_script_can_open_as_many_files_as_it(
     configured: int | None, given: int
 ) -> None:
     config = NodeConfig() if configured is None else NodeConfig(worker_open_files_max=configured)
-    begun = prepare("embedded:1", ClusterConfig(), config, alone=True)
+    begun = start_workers_early("embedded:1", ClusterConfig(), config, alone=True)
     with contextlib.closing(begun):
         assert begun.spawner.launch.limits.open_files_max == given
         assert begun.spawner.launch.niceness == 0

@@ -258,9 +258,9 @@ def test_a_variable_that_does_not_unpickle_is_found(monkeypatch, uses):
         "text, broken, other = 'other', Broken(), ['text']\ndef total(key, values): return 1",
         uses,
     )
-    assert arrival.variable_at_fault(pickle_functions(Job(main.map, main.total))) == "broken"
+    assert arrival.find_unloadable_variable(pickle_functions(Job(main.map, main.total))) == "broken"
     main.broken = 3
-    assert arrival.variable_at_fault(pickle_functions(Job(main.total, main.total))) == ""
+    assert arrival.find_unloadable_variable(pickle_functions(Job(main.total, main.total))) == ""
 
 
 def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monkeypatch):

@@ -132,9 +132,9 @@ engine = orm.Engine()
     "space/part.py": "def triple(x):\n    return 3 * x\n",
     "node.py": """
 import pickle, sys
-from map_reduce.pickling import HERE, dumps
+from map_reduce.pickling import PROCESS, dumps
 
-HERE.be_a_worker()
+PROCESS.become_worker()
 for name in ("helpers", "more_helpers", "package", "space", "zipped", "made"):
     try:
         __import__(name)

@@ -78,7 +78,7 @@ def test_a_block_layer_without_one_of_its_rules_is_found_out(name):
 
 @pytest.mark.parametrize("deaths", [[0, 1], [1, 2], [0, 2]])
 def test_nothing_is_lost_with_two_of_three_keepers_at_the_same_instant(deaths):
-    outcome = run_plan(plan_deaths(1, deaths, keepers=3))
+    outcome = run_plan(plan_deaths(1, deaths, holders=3))
     assert blocks_lost(outcome) == 0
     assert outcome.work["reads done"] == 12
 
@@ -91,8 +91,8 @@ def test_nothing_is_lost_with_four_of_five_one_after_the_other(deaths):
 
 
 def test_a_block_is_lost_only_if_all_nodes_that_hold_it_are_lost():
-    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], keepers=3))) == 1
-    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], keepers=3, data_folders=True))) == 0
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3))) == 1
+    assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3, data_folders=True))) == 0
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3]))) == 0
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3, 4]))) >= 1
 

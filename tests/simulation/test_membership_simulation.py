@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.ring.member import RingMember
-from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.plan import PlanEvent
 from map_reduce.testing.simulator.world import SECOND_US
 from simulation.membership.__main__ import main
 from simulation.membership.healing import (
@@ -22,16 +22,19 @@ from simulation.membership.suspicion import (
 )
 from simulation.membership.view import one_hop
 from simulation.ring import mutants
-from simulation.ring.plan import Kind, RingPlan, Settings
+from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
 from simulation.ring.run import run_plan
 
 S = SECOND_US
-ONE_WAY = (Act(5 * S, Kind.DEAFEN, (0, 1), 60 * S), Act(5 * S, Kind.DEAFEN, (1, 0), 60 * S))
+ONE_WAY = (
+    PlanEvent(5 * S, RingActKind.DEAFEN, (0, 1), 60 * S),
+    PlanEvent(5 * S, RingActKind.DEAFEN, (1, 0), 60 * S),
+)
 
 
 def test_pauses_below_ten_seconds_deaf_links_and_storms_kill_nobody() -> None:
     acts = draw_faults(12, 100, 3, (1.0, 10.0))
-    assert sum(act.kind == Kind.PAUSE for act in acts) >= 6
+    assert sum(act.kind == RingActKind.PAUSE for act in acts) >= 6
     assert false_deaths(12, 100, 3, acts, RingMember) == []
     assert false_deaths(12, 100, 3, acts, PlainMember) != []
 
@@ -41,17 +44,17 @@ def test_a_link_that_carries_nothing_kills_nobody_but_without_witnesses() -> Non
     assert false_deaths(6, 60, 1, ONE_WAY, mutants.UnconfirmedDeaths) != []
 
 
-START = (Act(0, Kind.SETTLE, (5,)),)
+START = (PlanEvent(0, RingActKind.SETTLE, (5,)),)
 PAUSED_WATCHER = (
     *START,
-    Act(10 * S, Kind.CRASH, (1,)),
-    *(Act(11_500_000, Kind.PAUSE, (node,), 9 * S) for node in (0, 2, 3, 4)),
+    PlanEvent(10 * S, RingActKind.CRASH, (1,)),
+    *(PlanEvent(11_500_000, RingActKind.PAUSE, (node,), 9 * S) for node in (0, 2, 3, 4)),
 )
 """Everybody is stopped when they have seen a death for a second, and goes on."""
 
-STOPPED = (*START, Act(5 * S, Kind.PAUSE, (2,), 45 * S))
+STOPPED = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 45 * S))
 
-CALLED_DEAD_JUST_NOW = (*START, Act(5 * S, Kind.PAUSE, (2,), 23_500_000))
+CALLED_DEAD_JUST_NOW = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 23_500_000))
 """It goes on while the news of its death still goes round."""
 
 
@@ -66,10 +69,10 @@ CALLED_DEAD_JUST_NOW = (*START, Act(5 * S, Kind.PAUSE, (2,), 23_500_000))
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_the_judge_catches_mutants_of_the_detector_and_the_view(
-    kind: type[RingMember], acts: tuple[Act, ...], told: str
+    kind: type[RingMember], acts: tuple[PlanEvent, ...], told: str
 ) -> None:
-    settings = Settings(2, members=6, quiet_s_max=60, successors_max=2)
-    joiner = Act(52 * S, Kind.JOIN, (5, 0))
+    settings = RingRunSettings(2, members=6, quiet_s_max=60, successors_max=2)
+    joiner = PlanEvent(52 * S, RingActKind.JOIN, (5, 0))
     plan = RingPlan((*acts, joiner), 60 * S)
     assert run_plan(settings, plan).violation is None
     violation = run_plan(settings, plan, kind=kind).violation

@@ -11,7 +11,7 @@ from map_reduce.ring.member import RingMember
 from map_reduce.testing.simulator.plan import shrink
 from simulation.__main__ import main
 from simulation.ring import mutants
-from simulation.ring.plan import Settings, draw_plan
+from simulation.ring.plan import RingRunSettings, draw_plan
 from simulation.ring.run import run_plan
 from simulation.verdict import Verdict
 
@@ -20,39 +20,39 @@ TRACES = {True: "9d670ff4f1ee267e8957f5eb4dd7c5e4", False: "d015c2054393e25abfbf
 
 REGRESSIONS = [
     # A joiner used an answer from before a timeout.
-    Settings(91, members=8, successors_max=4, faults=12, accurate=True),
+    RingRunSettings(91, members=8, successors_max=4, faults=12, accurate=True),
     # Lookups gave a wrongly suspected member's keys to the next one.
-    Settings(121, members=5, successors_max=2, faults=20),
-    Settings(199, members=5, successors_max=2, faults=20),
-    Settings(223, members=5, successors_max=2, faults=20),
+    RingRunSettings(121, members=5, successors_max=2, faults=20),
+    RingRunSettings(199, members=5, successors_max=2, faults=20),
+    RingRunSettings(223, members=5, successors_max=2, faults=20),
     # The ring was ideal while a member still took its live successor for dead.
-    Settings(20117, members=8),
+    RingRunSettings(20117, members=8),
     # Members that were dropped by mistake were remembered, asked, and not taken back.
-    Settings(20163, members=12),
+    RingRunSettings(20163, members=12),
     # Clocks that drift: what a witness had heard long ago seemed to become younger.
-    Settings(108, members=8),
+    RingRunSettings(108, members=8),
     # Gossip of an earlier life was believed while the later one was just about to join.
-    Settings(801128, members=12),
+    RingRunSettings(801128, members=12),
     # Two members and one that was still joining waited for its word on two deaths, and it for them.
-    Settings(5000257, members=5, seconds=10, faults=5),
+    RingRunSettings(5000257, members=5, seconds=10, faults=5),
     # An earlier life was believed in again, when the later one had been forgotten.
-    Settings(5004480, members=7, seconds=10, faults=5),
-    Settings(5000655, members=9, seconds=10, faults=5),
+    RingRunSettings(5004480, members=7, seconds=10, faults=5),
+    RingRunSettings(5000655, members=9, seconds=10, faults=5),
     # The judge overlooked that a list on its way can bring back what its sender has replaced.
-    Settings(5001407, members=7, seconds=10, faults=5, accurate=True),
+    RingRunSettings(5001407, members=7, seconds=10, faults=5, accurate=True),
     # A member that had the place of an earlier incarnation was counted as in every list.
-    Settings(6, members=8, successors_max=4, faults=12, accurate=True),
+    RingRunSettings(6, members=8, successors_max=4, faults=12, accurate=True),
     # So was, for as long as that member lived, one that a list skips to end at the earlier life.
-    Settings(5043193, members=4, seconds=10, faults=5, accurate=True),
+    RingRunSettings(5043193, members=4, seconds=10, faults=5, accurate=True),
 ]
 
 
-def run(settings: Settings, kind: type[RingMember] = RingMember) -> Verdict:
+def run(settings: RingRunSettings, kind: type[RingMember] = RingMember) -> Verdict:
     return run_plan(settings, draw_plan(settings), kind=kind)
 
 
 @pytest.mark.parametrize("settings", REGRESSIONS, ids=lambda s: f"seed {s.seed}")
-def test_regression_seeds_pass(settings: Settings) -> None:
+def test_regression_seeds_pass(settings: RingRunSettings) -> None:
     assert run(settings).violation is None
 
 
@@ -60,18 +60,18 @@ def test_regression_seeds_pass(settings: Settings) -> None:
 @pytest.mark.parametrize("members", [3, 6, 9])
 def test_a_sample_of_seeds_passes(members: int, accurate: bool) -> None:
     for seed in range(500, 504):
-        settings = Settings(seed, members=members, seconds=40, faults=8, accurate=accurate)
+        settings = RingRunSettings(seed, members=members, seconds=40, faults=8, accurate=accurate)
         assert run(settings).violation is None, settings.flags()
 
 
 @pytest.mark.parametrize("accurate", [True, False])
 def test_one_seed_gives_one_trace_on_every_python(accurate: bool) -> None:
-    settings = Settings(7, members=5, seconds=20, faults=6, accurate=accurate)
+    settings = RingRunSettings(7, members=5, seconds=20, faults=6, accurate=accurate)
     assert run(settings).digest == run(settings).digest == TRACES[accurate]
 
 
 def test_another_seed_gives_another_trace() -> None:
-    assert len({run(Settings(seed, members=3, seconds=10)).digest for seed in range(4)}) == 4
+    assert len({run(RingRunSettings(seed, members=3, seconds=10)).digest for seed in range(4)}) == 4
 
 
 def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
@@ -100,13 +100,19 @@ def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
-        (mutants.UntruncatedLists, Settings(1, members=4, faults=0, seconds=10, accurate=True)),
-        (mutants.AdoptsUnasked, Settings(1, members=5, faults=0, seconds=10, accurate=True)),
-        (mutants.DeadAfterOneFailure, Settings(5, members=6, faults=20, seconds=40, accurate=True)),
+        (
+            mutants.UntruncatedLists,
+            RingRunSettings(1, members=4, faults=0, seconds=10, accurate=True),
+        ),
+        (mutants.AdoptsUnasked, RingRunSettings(1, members=5, faults=0, seconds=10, accurate=True)),
+        (
+            mutants.DeadAfterOneFailure,
+            RingRunSettings(5, members=6, faults=20, seconds=40, accurate=True),
+        ),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_judge_catches_mutants(kind: type[RingMember], settings: Settings) -> None:
+def test_the_judge_catches_mutants(kind: type[RingMember], settings: RingRunSettings) -> None:
     assert run(settings).violation is None
     assert run(settings, kind).violation is not None
 

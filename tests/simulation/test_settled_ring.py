@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.messages.identifiers import Address, Identifier
-from map_reduce.ring.fingers import Fingers
-from map_reduce.ring.invariants import flaws
+from map_reduce.ring.fingers import FingerTable
+from map_reduce.ring.invariants import compare_with_ideal
 from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.simulator.world import SECOND_US
-from simulation.ring.plan import Settings, draw_plan
+from simulation.ring.plan import RingRunSettings, draw_plan
 from simulation.ring.run import run_plan
 from simulation.ring.world import RingWorld
 
@@ -19,7 +19,7 @@ QUIET_S = 120
 
 
 def world_of(members: int, successors_max: int, view_max: int) -> RingWorld:
-    settings = Settings(3, members=members, successors_max=successors_max, view_max=view_max)
+    settings = RingRunSettings(3, members=members, successors_max=successors_max, view_max=view_max)
     return RingWorld(settings, [Address(f"n{number}", 1) for number in range(members)])
 
 
@@ -65,7 +65,7 @@ def test_a_settled_ring_equals_one_that_joined(
     members: int, successors_max: int, view_max: int
 ) -> None:
     there = settled(members, successors_max, view_max)
-    assert flaws(there.judge.ring(), successors_max) == []
+    assert compare_with_ideal(there.judge.ring(), successors_max) == []
     assert known(there) == known(joined(members, successors_max, view_max))
 
 
@@ -78,13 +78,13 @@ def test_a_settled_ring_does_not_change() -> None:
 
 def test_a_missing_finger_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = known(joined(40, 3, 8))
-    monkeypatch.setattr(Fingers, "found", lambda self, start, owner: self.skip(start))
+    monkeypatch.setattr(FingerTable, "found", lambda self, start, owner: self.skip(start))
     assert known(settled(40, 3, 8)) != grown
 
 
 @pytest.mark.parametrize("accurate", [True, False])
 def test_a_run_can_begin_with_a_settled_ring(accurate: bool) -> None:
-    settings = Settings(5, members=40, placed=36, seconds=20, faults=10, accurate=accurate)
+    settings = RingRunSettings(5, members=40, placed=36, seconds=20, faults=10, accurate=accurate)
     assert run_plan(settings, draw_plan(settings)).violation is None
 
 

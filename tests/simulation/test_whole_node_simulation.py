@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.jobs.master.registry import Masters
+from map_reduce.jobs.master.registry import MasterRegistry
 from simulation.jobs.mutants import mutated
 from simulation.together import draw_plan, main, run_plan
 
@@ -30,6 +30,8 @@ def test_a_plan_without_its_faults_passes_so_that_it_can_shrink():
 def test_the_judge_sees_a_node_that_does_not_forget_a_released_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    over = Masters.over
-    monkeypatch.setattr(Masters, "over", lambda self, job, *, blocks: over(self, job, blocks=False))
+    over = MasterRegistry.over
+    monkeypatch.setattr(
+        MasterRegistry, "over", lambda self, job, *, blocks: over(self, job, blocks=False)
+    )
     assert "J8" in (run_plan(draw_plan(TAKEN_OVER).keeping(())).violation or "")

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.testing.simulator.plan import Act
+from map_reduce.testing.simulator.plan import PlanEvent
 from map_reduce.testing.simulator.world import SECOND_US
-from simulation.ring.plan import Kind, RingPlan, Settings
+from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
 from simulation.ring.run import perform_act
-from simulation.ring.trace import state_in_words
+from simulation.ring.trace import describe_state
 from simulation.ring.world import RingWorld, in_ring_order
 
 HERE = Path(__file__).parent
@@ -27,24 +27,28 @@ def s(seconds: float) -> int:
     return int(seconds * SECOND_US)
 
 
-START = (Act(0, Kind.CREATE, (A,)), Act(s(1), Kind.JOIN, (C, A)))
+START = (PlanEvent(0, RingActKind.CREATE, (A,)), PlanEvent(s(1), RingActKind.JOIN, (C, A)))
 
 STORIES = {
     "join.txt": ("c joins the ring of a.", START, 3),
     "join_during_stabilize.txt": (
         "b joins between a and c, and d after c, while the others stabilize.",
-        (*START, Act(s(3), Kind.JOIN, (B, A)), Act(s(3.004), Kind.JOIN, (D, A))),
+        (
+            *START,
+            PlanEvent(s(3), RingActKind.JOIN, (B, A)),
+            PlanEvent(s(3.004), RingActKind.JOIN, (D, A)),
+        ),
         5,
     ),
-    "leave.txt": ("b leaves in order.", (*START, Act(s(3), Kind.LEAVE, (C,))), 5),
+    "leave.txt": ("b leaves in order.", (*START, PlanEvent(s(3), RingActKind.LEAVE, (C,))), 5),
     "last_of_two.txt": (
         "c crashes, and a carries on alone.",
-        (*START, Act(s(3), Kind.CRASH, (C,))),
+        (*START, PlanEvent(s(3), RingActKind.CRASH, (C,))),
         10,
     ),
     "split_and_merge.txt": (
         "a and c do not reach each other for forty seconds; each goes on alone, then they meet.",
-        (*START, Act(s(3), Kind.SPLIT, (A,), s(40))),
+        (*START, PlanEvent(s(3), RingActKind.SPLIT, (A,), s(40))),
         70,
     ),
 }
@@ -52,12 +56,12 @@ STORIES = {
 
 def tell(name: str) -> str:
     about, acts, seconds = STORIES[name]
-    world = RingWorld(Settings(seed=1, members=4), list(in_ring_order(4)), readable=True)
+    world = RingWorld(RingRunSettings(seed=1, members=4), list(in_ring_order(4)), readable=True)
     plan = RingPlan(acts, s(seconds))
     for act in plan.acts:
         world.at(act.at_us, None, lambda act=act: perform_act(world, act))
     world.run_until(plan.quiet_from_us)
-    ends = [state_in_words(process.ring) for process in world.processes()]
+    ends = [describe_state(process.ring) for process in world.processes()]
     lines = world.trace.lines or []
     lines = [line for line in lines if not re.search("Ping|Gossip|HeardOf", line)]
     lines = _without_repetitions(lines)

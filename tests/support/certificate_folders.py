@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
-from map_reduce.transport.certificates import Pair, issue, new_authority, now
+from map_reduce.transport.certificates import CertificateAndKey, issue, new_authority, now
 from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from map_reduce.transport.roles import Role
 
@@ -15,7 +15,7 @@ AUTHORITY = new_authority()
 FOREIGN_AUTHORITY = new_authority()
 
 
-def write_folder(folder: Path, authorities: bytes, own: Pair) -> Path:
+def write_folder(folder: Path, authorities: bytes, own: CertificateAndKey) -> Path:
     """A folder of the three files, made or replaced."""
     folder.mkdir(exist_ok=True)
     for name, data in (
@@ -34,7 +34,7 @@ def make_folder(
     role: Role = Role.NODE,
     hosts: Sequence[str] = LOOPBACK,
     *,
-    authority: Pair = AUTHORITY,
+    authority: CertificateAndKey = AUTHORITY,
     trusted: bytes | None = None,
     days: int = 30,
     days_ago: float = 1,

@@ -14,7 +14,7 @@ from map_reduce.messages import Done, GetPiece, Message, Piece, Ping, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport.credentials import Token
 from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionLimits, Stage
+from map_reduce.transport.pyro_server import ConnectionLimits, ConnectionStage
 
 PATIENCE_S = 30.0
 
@@ -146,7 +146,7 @@ class Node:
     def loops(self) -> int:
         return sum(thread.name.endswith(" loop") for thread in threading.enumerate())
 
-    def stages(self) -> list[Stage]:
+    def stages(self) -> list[ConnectionStage]:
         """What the connections to the control daemon are doing."""
         served = self.transport._daemons[0].transportServer._served
         return [channel.stage_since[0] for channel in served.values()]

@@ -11,10 +11,10 @@ from transport_in_memory import MemoryNetwork, MemoryTransport
 from map_reduce.messages import Message, No, Request
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.record import Birth, Record
-from map_reduce.records.repair import RecordCare
-from map_reduce.records.replica import OwnReplica
+from map_reduce.records.repair import RecordRepair
+from map_reduce.records.replica import LocalReplica
 from map_reduce.records.service import Records
-from map_reduce.records.steps import grant
+from map_reduce.records.steps import execute_record_effect
 from map_reduce.records.store import MemoryRecordStore, RecordStore
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.peers import Peers
@@ -41,17 +41,17 @@ class RecordNode:
         address = self.transport.listen(Address(f"n{number}", 1))
         self.before: Callable[[Message], None] = lambda message: None
         self.me = Member(address, random.getrandbits(60))
-        self.own = OwnReplica(address, store)
+        self.own = LocalReplica(address, store)
         peers = Peers(self.transport, timeout_s=ring.timeout_s, me=self.me, handler=self.answer)
         self.records = ring.make_records(peers, self.me, self.own)
-        self.care = RecordCare(
-            carry_out=partial(grant, self.records),
+        self.care = RecordRepair(
+            carry_out=partial(execute_record_effect, self.records),
             own=self.own,
             ring=lambda: [node.me for node in ring.nodes],
             clock=ring.clock,
             members_max=ring.members_max,
             gone_after_s=GONE_AFTER_S,
-            dice=random.Random(number),
+            rng=random.Random(number),
             place_of=self.records.place_of,
         )
         self.transport.serve(self.heard)
@@ -110,7 +110,7 @@ class RecordRing:
             for node in [*self.nodes]:
                 node.care.step()
 
-    def make_records(self, peers: Peers, me: Member, own: OwnReplica | None) -> Records:
+    def make_records(self, peers: Peers, me: Member, own: LocalReplica | None) -> Records:
         return Records(
             peers=peers,
             clock=MonotonicClock(),
@@ -119,8 +119,8 @@ class RecordRing:
             own=own,
             members_max=5,
             timeout_s=self.timeout_s,
-            dice=random.Random(1),
-            everybody=lambda: [node.me for node in self.nodes],
+            rng=random.Random(1),
+            ring_members=lambda: [node.me for node in self.nodes],
         )
 
     def record(self, about: bytes = b"about", members: int = 5) -> Record:

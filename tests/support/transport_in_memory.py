@@ -19,8 +19,8 @@ from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import Handler, ToHold, wire
 from map_reduce.transport.roles import THIS_PROCESS
-from map_reduce.transport.threads import Threads
-from map_reduce.transport.wire import answer, hold_of
+from map_reduce.transport.threads import DaemonThreadPool
+from map_reduce.transport.wire import answer, request_hold
 
 EMBEDDED = Address("embedded", 0)
 """An address to listen on, at the next free port."""
@@ -104,7 +104,7 @@ class MemoryTransport:
         self._to_hold: ToHold | None = None
         self._lock = threading.Lock()
         self.closed = False
-        self._threads = Threads("map-reduce-handler", threads_max=HANDLERS_MAX)
+        self._threads = DaemonThreadPool("map-reduce-handler", threads_max=HANDLERS_MAX)
         self._open: set[_Exchange] = set()  # requests to this transport
         self._asked: set[_Exchange] = set()  # requests of this transport
 
@@ -169,7 +169,7 @@ class MemoryTransport:
     def await_news(self, request: Request, exchange: _Exchange) -> float:
         """Wait while the request is held, or until either transport is closed; return the seconds.
         The asking transport calls this."""
-        hold = hold_of(self._to_hold, request)
+        hold = request_hold(self._to_hold, request)
         if hold is None:
             return 0.0
         start_s = time.monotonic()

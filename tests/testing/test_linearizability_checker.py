@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.testing.linearizability import NEVER, Operation, after, explain
+from map_reduce.testing.linearizability import NEVER, Operation, apply_operation, find_violation
 
 
 def op(kind, *arguments, at, result=None):
@@ -106,12 +106,12 @@ WRONG = {
 
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_right_history_is_found_right(name):
-    assert explain(RIGHT[name]) is None
+    assert find_violation(RIGHT[name]) is None
 
 
 @pytest.mark.parametrize("name", WRONG)
 def test_a_wrong_history_is_found_wrong(name):
-    assert explain(WRONG[name])
+    assert find_violation(WRONG[name])
 
 
 def linearizable_by_brute_force(history):
@@ -123,7 +123,7 @@ def linearizable_by_brute_force(history):
             rest = [history[i] for i in order[place + 1 :]]
             if any(later.returned < operation.called for later in rest):
                 break
-            following = after(value, operation)
+            following = apply_operation(value, operation)
             if following is None:
                 break
             value = following
@@ -151,21 +151,21 @@ def test_a_write_of_what_is_there_may_be_needed_later():
         Operation("add", (1,), result=1, **at_once),
         Operation("add", (1,), result=1, **at_once),
     ]
-    assert explain(history) is None
+    assert find_violation(history) is None
 
 
 @given(st.lists(operations(), max_size=5))
 def test_the_checker_agrees_with_trying_every_order(history):
-    assert (explain(history) is None) == linearizable_by_brute_force(history)
+    assert (find_violation(history) is None) == linearizable_by_brute_force(history)
 
 
 def test_long_histories_with_unknown_outcomes_are_quick():
     history = [op("write", 1000 + i, at=(i,)) for i in range(12)]
     history += [op("add", 1, at=(100 + 3 * i, 105 + 3 * i), result=i + 1) for i in range(200)]
-    assert explain(history) is None
+    assert find_violation(history) is None
 
 
 @given(st.lists(operations(), max_size=5), st.permutations(range(5)))
 def test_hints_about_the_order_do_not_change_the_verdict(history, places):
     placed = [replace(o, place=places[i]) for i, o in enumerate(history)]
-    assert (explain(placed) is None) == (explain(history) is None)
+    assert (find_violation(placed) is None) == (find_violation(history) is None)

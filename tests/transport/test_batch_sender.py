@@ -27,7 +27,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import wire
-from map_reduce.transport.batching import ITEMS_MAX, SENDERS_MAX, Post, answer_each
+from map_reduce.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, answer_each
 from map_reduce.transport.peers import Peers
 
 ME = Member(Address("me", 1), 1)
@@ -105,7 +105,7 @@ def post(network):
 
 
 def post_of(network, handler=None):
-    return Post(Peers(network, timeout_s=1, me=ME, handler=handler), OrderAttempts, "post")
+    return BatchSender(Peers(network, timeout_s=1, me=ME, handler=handler), OrderAttempts, "post")
 
 
 def stop(task):

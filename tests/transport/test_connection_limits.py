@@ -33,8 +33,8 @@ from map_reduce.transport.pyro import PyroTransport
 from map_reduce.transport.pyro_server import (
     ConnectionLimits,
     ConnectionServer,
+    ConnectionStage,
     ServedChannel,
-    Stage,
 )
 
 
@@ -161,7 +161,7 @@ def test_a_connection_that_has_its_reply_counts_as_idle(
     node: Node, client: PyroTransport, until: Until
 ) -> None:
     client.call(node.address, PING_REQUEST, PATIENCE_S)
-    until(lambda: node.stages() == [Stage.IDLE])
+    until(lambda: node.stages() == [ConnectionStage.IDLE])
 
 
 def test_a_working_connection_is_kept_and_the_longest_idle_one_closed(
@@ -174,11 +174,11 @@ def test_a_working_connection_is_kept_and_the_longest_idle_one_closed(
     until(lambda: len(node.handled) == 1)
     sending = hands(node.address)
     half_a_request(sending)
-    until(lambda: Stage.RECEIVING in node.stages())
+    until(lambda: ConnectionStage.RECEIVING in node.stages())
     idle = [hands(node.address) for _ in range(FEW - 2)]
     for number, hand in enumerate(idle, 1):
         hand.greet()
-        until(lambda expected=number: node.stages().count(Stage.IDLE) == expected)  # type: ignore[misc]
+        until(lambda expected=number: node.stages().count(ConnectionStage.IDLE) == expected)  # type: ignore[misc]
     quiet = hands(node.address)
     assert idle[0].receive() == b""  # it made room for the quiet one
     hands(node.address).greet()

@@ -170,7 +170,7 @@ def test_names_are_listened_on_and_called(
     def look_up(host: str) -> tuple[str, ...]:
         return {"node1.test": ("127.0.0.1",)}[host]
 
-    monkeypatch.setattr(resolver, "ask_the_system", look_up)
+    monkeypatch.setattr(resolver, "resolve_host", look_up)
     caller = transport(Certificates(tmp_path / "bob"))
     server = transport(Certificates(make_folder(tmp_path / "n1", hosts=["node1.test"])))
     address = server.listen(Address("node1.test", 0))

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
-from map_reduce.transport.deadlines import ALLOWANCE_S_MAX, AnswerTimes, Lateness
+from map_reduce.transport.deadlines import ALLOWANCE_S_MAX, LoadAllowance, ResponseTimeAllowance
 
 TIMEOUT_S = 0.5
 LEASE_S = 1.5
@@ -22,29 +22,29 @@ class Clock:
 
 
 def test_a_node_whose_threads_wake_in_time_allows_nothing_more() -> None:
-    lateness = Lateness(Clock())
+    lateness = LoadAllowance(Clock())
     assert lateness.allowance_s == 0
-    lateness.note(Lateness.DELAY_S_MIN / 2)
+    lateness.note(LoadAllowance.DELAY_S_MIN / 2)
     assert lateness.allowance_s == 0
 
 
 def test_a_node_whose_threads_wake_late_lengthens_timeouts_for_a_while() -> None:
     clock = Clock()
-    lateness = Lateness(clock)
+    lateness = LoadAllowance(clock)
     lateness.note(0.1)
-    assert lateness.allowance_s == pytest.approx(Lateness.TURNS * 0.1)
+    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.1)
     lateness.note(0.01)  # one thread that was in time does not mean that all are
-    assert lateness.allowance_s == pytest.approx(Lateness.TURNS * 0.1)
-    clock.now += Lateness.FADES_S / 2
-    assert lateness.allowance_s == pytest.approx(Lateness.TURNS * 0.05)
-    clock.now += Lateness.FADES_S / 2
+    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.1)
+    clock.now += LoadAllowance.DECAY_S / 2
+    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.05)
+    clock.now += LoadAllowance.DECAY_S / 2
     assert lateness.allowance_s == 0
     lateness.note(1e9)
     assert lateness.allowance_s == ALLOWANCE_S_MAX
 
 
 def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come() -> None:
-    times = AnswerTimes(TIMEOUT_S)
+    times = ResponseTimeAllowance(TIMEOUT_S)
     for _ in range(9):
         times.answered(0.001)
     assert times.allowance_s == 0
@@ -62,7 +62,7 @@ def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come(
 
 
 def test_a_client_does_not_wait_longer_because_one_node_is_frozen() -> None:
-    times = AnswerTimes(TIMEOUT_S)
+    times = ResponseTimeAllowance(TIMEOUT_S)
     for _ in range(99):
         times.silent(TIMEOUT_S)
         times.answered(0.001)
@@ -70,18 +70,18 @@ def test_a_client_does_not_wait_longer_because_one_node_is_frozen() -> None:
 
 
 def test_few_masters_have_the_lease_of_the_cluster_and_many_renew_theirs_less_often() -> None:
-    leases = Leases(LEASE_S)
+    leases = LeasePolicy(LEASE_S)
     with ExitStack() as masters:
-        masters.enter_context(leases.one_more())
+        masters.enter_context(leases.counting_master())
         assert leases.lease_s == LEASE_S
         for _ in range(99):
-            masters.enter_context(leases.one_more())
+            masters.enter_context(leases.counting_master())
         assert 100 * RENEWALS_PER_LEASE / leases.lease_s == pytest.approx(RENEWALS_PER_S_MAX)
         for _ in range(900):
-            masters.enter_context(leases.one_more())
+            masters.enter_context(leases.counting_master())
         assert leases.lease_s == LEASE_TIMES_MAX * LEASE_S
     assert leases.lease_s == LEASE_S
 
 
 def test_the_lease_of_a_node_that_runs_late_is_longer() -> None:
-    assert Leases(LEASE_S, lambda: 2.0).lease_s == LEASE_S + 2.0
+    assert LeasePolicy(LEASE_S, lambda: 2.0).lease_s == LEASE_S + 2.0

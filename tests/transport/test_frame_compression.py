@@ -23,15 +23,15 @@ from map_reduce.transport import compression
 from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
 from map_reduce.transport.compression import (
     FASTEST_S_PER_BYTE,
-    PACED_BYTES_MIN,
+    MEASURED_BYTES_MIN,
     SKIPPED_MAX,
     UNMEASURED_BYTES_MAX,
+    FrameCompressor,
     LinkSpeed,
-    Paces,
-    Packer,
-    Sharing,
-    read_gauge,
-    unpack,
+    LinkSpeeds,
+    SenderConcurrency,
+    decompress_frame,
+    read_tcp_counters,
 )
 from map_reduce.transport.pyro import PyroTransport
 
@@ -52,35 +52,35 @@ def soon() -> float:
 
 
 def slow_pace() -> LinkSpeed:
-    speed = LinkSpeed("somewhere", Sharing())
-    speed.took(MIB, MIB * SLOW_S_PER_BYTE, 0.0)
+    speed = LinkSpeed("somewhere", SenderConcurrency())
+    speed.record_transfer(MIB, MIB * SLOW_S_PER_BYTE, 0.0)
     return speed
 
 
 def test_nothing_is_tried_where_nothing_is_known() -> None:
-    assert not LinkSpeed("somewhere", Sharing()).try_packing(4 * MIB)
+    assert not LinkSpeed("somewhere", SenderConcurrency()).should_try_compressing(4 * MIB)
 
 
 @given(st.integers(1, 4 * MIB), st.floats(0, FASTEST_S_PER_BYTE * 0.99))
 def test_nothing_is_tried_in_a_fast_network(size_bytes: int, s_per_byte: float) -> None:
-    speed = LinkSpeed("somewhere", Sharing())
-    speed.took(MIB, MIB * s_per_byte, 0.0)
-    assert not speed.try_packing(size_bytes)
+    speed = LinkSpeed("somewhere", SenderConcurrency())
+    speed.record_transfer(MIB, MIB * s_per_byte, 0.0)
+    assert not speed.should_try_compressing(size_bytes)
 
 
 def test_a_step_of_the_kernels_clock_is_not_a_slow_network() -> None:
-    speed = LinkSpeed("somewhere", Sharing())
+    speed = LinkSpeed("somewhere", SenderConcurrency())
     for network_s in [0.01, 0.0, 0.01, 0.01, 0.0]:
-        speed.took(MIB, network_s, 0.0)
-        assert not speed.try_packing(4 * MIB)
-    speed = LinkSpeed("somewhere", Sharing())
-    speed.took(MIB // 4, 0.01, 0.0)
-    assert not speed.try_packing(4 * MIB)
+        speed.record_transfer(MIB, network_s, 0.0)
+        assert not speed.should_try_compressing(4 * MIB)
+    speed = LinkSpeed("somewhere", SenderConcurrency())
+    speed.record_transfer(MIB // 4, 0.01, 0.0)
+    assert not speed.should_try_compressing(4 * MIB)
 
 
 def test_frames_that_are_sent_in_a_moment_are_not_deflated() -> None:
-    assert slow_pace().try_packing(2000)
-    assert not slow_pace().try_packing(500)
+    assert slow_pace().should_try_compressing(2000)
+    assert not slow_pace().should_try_compressing(500)
 
 
 @given(st.floats(0.01, 0.9), st.floats(0.0, 0.5))
@@ -88,7 +88,7 @@ def test_it_goes_on_while_it_pays(ratio: float, cost_share: float) -> None:
     speed = slow_pace()
     saved_s = MIB * (1 - ratio) * SLOW_S_PER_BYTE
     for _ in range(UNMEASURED_BYTES_MAX // MIB):
-        assert speed.try_packing(MIB)
+        assert speed.should_try_compressing(MIB)
         assert speed.packed(MIB, int(MIB * ratio), saved_s * cost_share)
 
 
@@ -97,16 +97,16 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
     """Such frames are too short to tell anything of the network."""
-    s_per_byte, counters = SLOW_S_PER_BYTE, compression.Reading(0, 0.0)
-    monkeypatch.setattr(compression, "read_gauge", lambda sock: counters)
-    packer = Packer(LinkSpeed("somewhere", Sharing()))
+    s_per_byte, counters = SLOW_S_PER_BYTE, compression.TcpCounters(0, 0.0)
+    monkeypatch.setattr(compression, "read_tcp_counters", lambda sock: counters)
+    compressor = FrameCompressor(LinkSpeed("somewhere", SenderConcurrency()))
 
     def deflated() -> bool:
         nonlocal counters
-        packed = packer.pack(cast(socket.socket, None), b"", bytes(size_bytes))
+        packed = compressor.pack(cast(socket.socket, None), b"", bytes(size_bytes))
         length = size_bytes if packed is None else len(packed)
-        assert packed is None or length < PACED_BYTES_MIN
-        counters = compression.Reading(
+        assert packed is None or length < MEASURED_BYTES_MIN
+        counters = compression.TcpCounters(
             counters.acked_bytes + length, counters.network_s + length * s_per_byte
         )
         return packed is not None
@@ -122,7 +122,7 @@ def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
 
 def skipped(speed: LinkSpeed) -> int:
     count = 0
-    while not speed.try_packing(MIB):
+    while not speed.should_try_compressing(MIB):
         count += 1
     return count
 
@@ -153,10 +153,10 @@ def test_a_frame_already_deflated_is_sent_if_sending_it_saves_time() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 4 * MIB), st.floats(0, 10)), min_size=1))
 def test_the_link_speed_lies_between_the_measurements(measured: list[tuple[int, float]]) -> None:
-    speed = LinkSpeed("somewhere", Sharing())
+    speed = LinkSpeed("somewhere", SenderConcurrency())
     for number, (size_bytes, network_s) in enumerate(measured):
-        speed.took(size_bytes, network_s, number * 100.0)
-    speed.took(MIB, 1.0, 1e6)
+        speed.record_transfer(size_bytes, network_s, number * 100.0)
+    speed.record_transfer(MIB, 1.0, 1e6)
     measured.append((MIB, 1.0))
     each = [network_s / size_bytes for size_bytes, network_s in measured]
     assert min(each) * 0.999 <= speed.network_s(1) <= max(each) * 1.001
@@ -165,46 +165,46 @@ def test_the_link_speed_lies_between_the_measurements(measured: list[tuple[int, 
 def test_a_network_that_recovers_is_noticed() -> None:
     speed = slow_pace()
     for _ in range(20):
-        speed.took(MIB, 0.0, 0.0)
-    assert not speed.try_packing(MIB)
+        speed.record_transfer(MIB, 0.0, 0.0)
+    assert not speed.should_try_compressing(MIB)
 
 
 @pytest.mark.parametrize("connections", [1, 2, 7])
 def test_those_that_send_at_the_same_time_are_counted(connections: int) -> None:
-    sharing = Sharing()
+    sharing = SenderConcurrency()
     assert sharing.count() == 1
     for turn in range(100):
         for number in range(connections):
-            sharing.took(turn + number * 1e-6, 0.9)
+            sharing.record_transfer(turn + number * 1e-6, 0.9)
     assert sharing.count() == pytest.approx(connections, rel=0.01)
     for turn in range(200, 400):  # from now on one
-        sharing.took(float(turn), 0.9)
+        sharing.record_transfer(float(turn), 0.9)
     assert sharing.count() == pytest.approx(1, rel=0.05)
 
 
 @given(st.lists(st.tuples(st.floats(0, 100), st.floats(0, 100)), max_size=50))
 def test_never_less_than_one_is_counted(frames: list[tuple[float, float]]) -> None:
-    sharing = Sharing()
+    sharing = SenderConcurrency()
     for began_s, network_s in frames:
-        sharing.took(began_s, network_s)
+        sharing.record_transfer(began_s, network_s)
     assert sharing.count() >= 1
 
 
 def test_the_speed_of_a_shared_link_is_that_of_all_its_connections() -> None:
     """A connection of four that share 20 MB/s has 5: what it saves is not the time it waits."""
-    sharing = Sharing()
+    sharing = SenderConcurrency()
     speed = LinkSpeed("somewhere", sharing)
     for turn in range(100):
         for _ in range(4):
-            speed.took(MIB, MIB / 5e6, turn * MIB / 5e6)
+            speed.record_transfer(MIB, MIB / 5e6, turn * MIB / 5e6)
     assert speed.network_s(20_000_000) == pytest.approx(1, rel=0.01)
 
 
 def test_a_host_is_one_whatever_its_connections() -> None:
-    paces = Paces()
+    link_speeds = LinkSpeeds()
     for host in [*map(str, range(5000)), "here"]:
-        assert paces.packer(host)._speed is paces.packer(host)._speed
-    assert len(paces._paces) <= 1024
+        assert link_speeds.compressor(host)._speed is link_speeds.compressor(host)._speed
+    assert len(link_speeds._link_speeds) <= 1024
 
 
 @pytest.fixture
@@ -230,7 +230,7 @@ def test_a_slow_network_is_logged(sockets: tuple[socket.socket, socket.socket]) 
         reading = threads.submit(read_all, receiver, MIB)
         sender.sendall(bytes(MIB))
         reading.result(PATIENCE_S)
-    counters = read_gauge(sender)
+    counters = read_tcp_counters(sender)
     assert counters is not None
     assert counters.acked_bytes >= MIB - 65536  # of the last the acknowledgement may be on its way
     assert counters.network_s > 0.5 * MIB / SLOW_BYTES_PER_S
@@ -250,7 +250,7 @@ def test_a_receiver_that_does_not_read_is_no_slow_network(
             waited_s = int.from_bytes(counters[176:184], "little") / 1e6  # for the receiver
         read_all(receiver, size)
         sending.result(PATIENCE_S)
-    told_at_end = read_gauge(sender)
+    told_at_end = read_tcp_counters(sender)
     assert told_at_end is not None
     assert told_at_end.network_s < waited_s
 
@@ -259,19 +259,19 @@ def test_a_closed_socket_has_no_counters(
     sockets: tuple[socket.socket, socket.socket],
 ) -> None:
     sockets[0].close()
-    assert read_gauge(sockets[0]) is None
+    assert read_tcp_counters(sockets[0]) is None
 
 
 @pytest.fixture
 def ends(sockets: tuple[socket.socket, socket.socket]) -> tuple[Channel, Channel]:
     """The first deflates all that it sends."""
     sender, receiver = map(Channel, sockets)
-    sender.pack_by(_Always())
-    receiver.pack_by(Packer(None))
+    sender.enable_compression(_Always())
+    receiver.enable_compression(FrameCompressor(None))
     return sender, receiver
 
 
-class _Always(Packer):
+class _Always(FrameCompressor):
     def __init__(self) -> None:
         super().__init__(None)
 
@@ -327,15 +327,15 @@ def test_a_body_up_to_its_bound_is_inflated(body: bytes, bound: int) -> None:
     packed = bytearray(zlib.compress(body))
     if len(body) > bound:
         with pytest.raises(ProtocolError):
-            unpack(packed, bound)
+            decompress_frame(packed, bound)
     else:
-        assert unpack(packed, bound) == body
+        assert decompress_frame(packed, bound) == body
 
 
 @given(st.binary(max_size=200) | st.binary(max_size=200).map(zlib.compress), st.integers(0, 300))
 def test_any_bytes_inflate_or_are_refused(packed: bytes, cut: int) -> None:
     with contextlib.suppress(ProtocolError):
-        assert len(unpack(bytearray(packed[:cut]), 100)) <= 100
+        assert len(decompress_frame(bytearray(packed[:cut]), 100)) <= 100
 
 
 @pytest.fixture
@@ -345,9 +345,9 @@ def inflated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     def counting(packed: bytearray, size_bytes_max: int) -> bytearray:
         lengths.append(len(packed))
-        return unpack(packed, size_bytes_max)
+        return decompress_frame(packed, size_bytes_max)
 
-    monkeypatch.setattr(compression, "unpack", counting)
+    monkeypatch.setattr(compression, "decompress_frame", counting)
     return lengths
 
 

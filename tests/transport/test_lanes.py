@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.lanes import Lanes
+from map_reduce.transport.lanes import LaneExecutor
 
 A, B, C = (Address(name, 1) for name in "abc")
 WAIT_S = 30
@@ -55,7 +55,7 @@ def lanes_of():
     made = []
 
     def make(threads_max, per_lane_max):
-        lanes = Lanes(
+        lanes = LaneExecutor(
             "map-reduce-test-lanes",
             threads_max=threads_max,
             per_lane_max=per_lane_max if callable(per_lane_max) else lambda lane: per_lane_max,

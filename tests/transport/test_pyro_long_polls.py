@@ -28,8 +28,8 @@ from pyro_by_hand import (
 )
 
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.long_poll import Holds
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.long_poll import LongPolls
 from map_reduce.messages import Done, GetJob, Message, Ping, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import connection_pool, pyro_server, wire
@@ -48,8 +48,8 @@ class HoldingNode:
     """It holds whatever asks for a job, until it is told of news."""
 
     def __init__(self) -> None:
-        self.changes = Changes()
-        self.holds = Holds(self.changes, lambda message: False, lambda name: False, holds_max=9)
+        self.changes = ChangeListeners()
+        self.holds = LongPolls(self.changes, lambda message: False, lambda name: False, holds_max=9)
         self.transport = PyroTransport(TOKEN)
         self.address = self.transport.listen(Address("127.0.0.1", 0))
         self.transport.serve(lambda request: Done(), self.holds.to_hold)
@@ -107,8 +107,8 @@ def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_t
 ) -> None:
     """More than there may be connections otherwise, all from one address."""
     monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", LONG_S)  # only replies are to come
-    changes = Changes()
-    holds = Holds(changes, lambda message: False, lambda name: False, holds_max=100)
+    changes = ChangeListeners()
+    holds = LongPolls(changes, lambda message: False, lambda name: False, holds_max=100)
     node = transport(
         request_handlers_max=FEW, limits=ConnectionLimits(connections_per_address_max=FEW)
     )

@@ -20,7 +20,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import DIGEST_BYTES, Address, Member
-from map_reduce.transport.roles import Caller, Role, plain_host, refusal
+from map_reduce.transport.roles import Caller, Role, explain_denial, normalize_host
 
 JOB = "0123456789abcdef" * 4
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())
@@ -55,7 +55,7 @@ def ref_of(name: str, digest: bytes = bytes(DIGEST_BYTES)) -> BlockRef:
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
-    reason = refusal(CLIENT, Request("", None, blank(kind)))
+    reason = explain_denial(CLIENT, Request("", None, blank(kind)))
     if kind.__name__ in CLIENTS_ASK:
         assert reason is None
     else:
@@ -66,15 +66,15 @@ def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_client_is_never_a_member_of_the_ring(kind: type[Message]) -> None:
     sender = Member(Address("10.0.0.5", 1), 1)
-    assert "not a member" in str(refusal(CLIENT, Request("", sender, blank(kind))))
+    assert "not a member" in str(explain_denial(CLIENT, Request("", sender, blank(kind))))
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
     for host in ("10.0.0.5", "N1.example"):
-        assert refusal(NODE, Request("", Member(Address(host, 1), 1), blank(kind))) is None
+        assert explain_denial(NODE, Request("", Member(Address(host, 1), 1), blank(kind))) is None
     for host in ("10.0.0.6", "n2.example", "127.0.0.1", ""):
-        reason = refusal(NODE, Request("", Member(Address(host, 1), 1), blank(kind)))
+        reason = explain_denial(NODE, Request("", Member(Address(host, 1), 1), blank(kind)))
         assert "n1 is not for" in str(reason)
 
 
@@ -82,8 +82,8 @@ def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
 def test_a_client_cannot_store_task_outputs(kind: str) -> None:
     name = f"{JOB}/{kind}/0.0.0"
     body = PutPiece(ref_of(name), 0, b"x")
-    assert name in str(refusal(CLIENT, Request("", None, body)))
-    assert refusal(NODE, Request("", None, body)) is None
+    assert name in str(explain_denial(CLIENT, Request("", None, body)))
+    assert explain_denial(NODE, Request("", None, body)) is None
 
 
 PATHS = ("", "/", "..", "../..", "/etc")
@@ -95,13 +95,13 @@ STRANGE = (*PATHS, "a", JOB[1:], JOB.upper(), f"{JOB}\n", "a" * 65, "0" * 9999)
 def test_a_client_names_jobs_that_there_can_be(kind: type[Message], name: str) -> None:
     """What else it names would be more than one job's, or a path, or take up memory."""
     body = msgspec.structs.replace(blank(kind), job_id=name)
-    assert "not the id of a job" in str(refusal(CLIENT, Request("", None, body)))
+    assert "not the id of a job" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize("name", [*STRANGE, JOB, f"check-{JOB}-", f"check-{JOB}-1/..", "check-x-1"])
 def test_a_client_names_checks_that_there_can_be(name: str) -> None:
     body = msgspec.structs.replace(blank(CheckFunctions), check_id=name)
-    assert "not the id of a check" in str(refusal(CLIENT, Request("", None, body)))
+    assert "not the id of a check" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize(
@@ -109,24 +109,24 @@ def test_a_client_names_checks_that_there_can_be(name: str) -> None:
 )
 def test_a_client_stores_blocks_that_there_can_be(name: str) -> None:
     body = PutPiece(ref_of(name), 0, b"x")
-    assert "not the name of a block" in str(refusal(CLIENT, Request("", None, body)))
+    assert "not the name of a block" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize("digest", [b"", bytes(DIGEST_BYTES + 1), bytes(1 << 20)])
 def test_a_client_stores_no_block_with_another_digest(digest: bytes) -> None:
     body = PutPiece(ref_of(f"{JOB}/input/0", digest), 0, b"x")
-    assert "digest" in str(refusal(CLIENT, Request("", None, body)))
+    assert "digest" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 def test_a_client_may_store_its_own_blocks() -> None:
     own = (names.specification(JOB), names.functions(JOB), names.input_block(JOB, 10**9, 9))
     for name in own:
-        assert refusal(CLIENT, Request("", None, PutPiece(ref_of(name), 0, b"x"))) is None
+        assert explain_denial(CLIENT, Request("", None, PutPiece(ref_of(name), 0, b"x"))) is None
 
 
 def test_hosts_are_not_checked_within_a_process_or_with_a_token() -> None:
     anybody = Caller(Role.NODE, "x")
-    assert refusal(anybody, Request("", Member(Address("anywhere", 1), 1), Ping())) is None
+    assert explain_denial(anybody, Request("", Member(Address("anywhere", 1), 1), Ping())) is None
 
 
 @pytest.mark.parametrize(
@@ -134,4 +134,4 @@ def test_hosts_are_not_checked_within_a_process_or_with_a_token() -> None:
     [("::0001", "::1"), ("Node1.Example.", "node1.example"), ("127.0.0.1", "127.0.0.1")],
 )
 def test_one_form_of_a_host(host: str, plain: str) -> None:
-    assert plain_host(host) == plain
+    assert normalize_host(host) == plain

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from map_reduce.transport.threads import Loop, Threads
+from map_reduce.transport.threads import DaemonThreadPool, PeriodicThread
 
 
 def until(condition):
@@ -21,7 +21,7 @@ def until(condition):
 
 
 def test_calls_run_at_the_same_time_up_to_the_bound():
-    threads = Threads("pool", threads_max=3)
+    threads = DaemonThreadPool("pool", threads_max=3)
     together = threading.Barrier(3, timeout=10)
     done = threading.Semaphore(0)
     for _ in range(6):  # two rounds of three: the barrier breaks unless three run at once
@@ -32,7 +32,7 @@ def test_calls_run_at_the_same_time_up_to_the_bound():
 
 
 def test_a_call_that_raises_is_logged_and_the_next_one_runs(caplog):
-    threads = Threads("pool", threads_max=1)
+    threads = DaemonThreadPool("pool", threads_max=1)
     done = threading.Event()
     with caplog.at_level(logging.ERROR):
         threads.run(lambda: 1 // 0)
@@ -43,7 +43,7 @@ def test_a_call_that_raises_is_logged_and_the_next_one_runs(caplog):
 
 
 def test_after_close_nothing_runs_and_no_thread_is_left():
-    threads = Threads("pool-x", threads_max=2)
+    threads = DaemonThreadPool("pool-x", threads_max=2)
     started, go = threading.Event(), threading.Event()
     ran = []
     threads.run(lambda: (started.set(), go.wait(10)))
@@ -62,7 +62,7 @@ def start_no_thread(*_):
 
 
 def test_too_many_threads_are_reported(monkeypatch):
-    threads = Threads("pool", threads_max=1)
+    threads = DaemonThreadPool("pool", threads_max=1)
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     with pytest.raises(RuntimeError, match="can't create"):
         threads.run(print)
@@ -70,7 +70,7 @@ def test_too_many_threads_are_reported(monkeypatch):
 
 
 def test_a_call_while_python_3_12_exits_is_dropped(monkeypatch):
-    threads = Threads("pool", threads_max=1)
+    threads = DaemonThreadPool("pool", threads_max=1)
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     monkeypatch.setattr(threading.Thread, "is_alive", lambda thread: False)
     threads.run(print)
@@ -78,7 +78,7 @@ def test_a_call_while_python_3_12_exits_is_dropped(monkeypatch):
 
 
 def test_idle_threads_are_used_before_new_ones_are_started():
-    threads = Threads("pool-y", threads_max=8)
+    threads = DaemonThreadPool("pool-y", threads_max=8)
     for _ in range(20):
         done = threading.Event()
         threads.run(done.set)
@@ -89,7 +89,7 @@ def test_idle_threads_are_used_before_new_ones_are_started():
 
 
 def test_a_call_never_waits_behind_a_blocked_one_while_threads_are_to_be_had():
-    threads = Threads("pool-w", threads_max=2)
+    threads = DaemonThreadPool("pool-w", threads_max=2)
     for _ in range(50):
         go, ran = threading.Event(), threading.Event()
         threads.run(lambda go=go: go.wait(10))
@@ -107,7 +107,7 @@ def test_a_loop_goes_on_after_an_error_and_ends_when_closed():
         steps.release()
         raise ValueError("once more")
 
-    loop = Loop("loop-z", (step, lambda: 0.001))
+    loop = PeriodicThread("loop-z", (step, lambda: 0.001))
     loop.start()
     for _ in range(3):
         assert steps.acquire(timeout=10)
@@ -116,7 +116,7 @@ def test_a_loop_goes_on_after_an_error_and_ends_when_closed():
 
 
 def test_a_loop_can_be_closed_before_it_is_started():
-    Loop("never", (lambda: None, lambda: 1.0)).close()
+    PeriodicThread("never", (lambda: None, lambda: 1.0)).close()
 
 
 def test_a_loop_calls_each_step_when_it_is_due():
@@ -127,7 +127,9 @@ def test_a_loop_calls_each_step_when_it_is_due():
         often.release()
         raise ValueError("once more")
 
-    rounds = Loop("rounds-z", (fails, lambda: 0.001), (lambda: seldom.append(1), lambda: 600.0))
+    rounds = PeriodicThread(
+        "rounds-z", (fails, lambda: 0.001), (lambda: seldom.append(1), lambda: 600.0)
+    )
     rounds.start()
     for _ in range(20):
         assert often.acquire(timeout=10)
@@ -143,12 +145,12 @@ def test_a_loop_reports_how_long_its_step_has_run():
         begun.set()
         assert go_on.wait(60)
 
-    loop = Loop("loop-s", (step, lambda: 1e6))
-    assert loop.in_step_s == 0
+    loop = PeriodicThread("loop-s", (step, lambda: 1e6))
+    assert loop.step_elapsed_s == 0
     loop.start()
     assert begun.wait(60)
-    first = loop.in_step_s
-    assert loop.in_step_s > first > 0
+    first = loop.step_elapsed_s
+    assert loop.step_elapsed_s > first > 0
     go_on.set()
     loop.close()
-    assert loop.in_step_s == 0
+    assert loop.step_elapsed_s == 0

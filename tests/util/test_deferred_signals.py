@@ -9,7 +9,7 @@ from types import FrameType
 
 import pytest
 
-from map_reduce.util.signals import Undisturbed
+from map_reduce.util.signals import DeferredSignals
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +21,7 @@ def interruptible() -> Iterator[None]:
 
 
 def test_a_handler_runs_when_the_answer_is_there() -> None:
-    deferred, done = Undisturbed(), []
+    deferred, done = DeferredSignals(), []
 
     def answer() -> None:
         with deferred:
@@ -47,7 +47,7 @@ def test_one_handler_that_raises_keeps_no_other_from_its_place() -> None:
         raise TimeoutError
 
     def answer() -> None:
-        with Undisturbed():
+        with DeferredSignals():
             signal.raise_signal(signal.SIGINT)
             signal.raise_signal(signal.SIGALRM)
             assert not received
@@ -65,7 +65,7 @@ def test_one_handler_that_raises_keeps_no_other_from_its_place() -> None:
 
 
 def test_a_finalizer_may_ask_the_node_while_handlers_are_put_back() -> None:
-    class Collecting(Undisturbed):
+    class Collecting(DeferredSignals):
         def _restore(self) -> None:
             with self:
                 pass
@@ -78,7 +78,7 @@ def test_a_finalizer_may_ask_the_node_while_handlers_are_put_back() -> None:
 
 
 def test_other_threads_are_not_concerned() -> None:
-    deferred, entered = Undisturbed(), threading.Event()
+    deferred, entered = DeferredSignals(), threading.Event()
 
     def enter() -> None:
         with deferred:

@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_COLLECTION, not_collecting
+from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_COLLECTION, gc_paused
 
 
 class Knot:
@@ -20,9 +20,9 @@ def as_it_was():
 
 
 def test_garbage_collection_resumes_after_a_pause():
-    with not_collecting():
+    with gc_paused():
         assert not gc.isenabled()
-        with not_collecting():
+        with gc_paused():
             pass
         assert not gc.isenabled()
     assert gc.isenabled()
@@ -30,19 +30,19 @@ def test_garbage_collection_resumes_after_a_pause():
 
 def test_garbage_collection_that_the_user_disabled_stays_disabled():
     gc.disable()
-    with not_collecting():
+    with gc_paused():
         pass
     assert not gc.isenabled()
 
 
 def test_garbage_collection_resumes_after_an_error():
-    with pytest.raises(KeyError), not_collecting():
+    with pytest.raises(KeyError), gc_paused():
         raise KeyError
     assert gc.isenabled()
 
 
 def test_garbage_that_was_made_meanwhile_is_found_later():
-    with not_collecting():
+    with gc_paused():
         left = weakref.ref(Knot())
     gc.collect()
     assert left() is None
@@ -53,7 +53,7 @@ def test_garbage_does_not_pile_up_in_a_program_that_uses_it_again_and_again(made
     knots = weakref.WeakSet()
     for _ in range(2 * USES_PER_COLLECTION):
         knots.update(Knot() for _ in range(20))
-        with not_collecting():
+        with gc_paused():
             assert len([[] for _ in range(made)]) == made
     assert len(knots) <= 20 * USES_PER_COLLECTION
 
@@ -62,7 +62,7 @@ def test_frozen_objects_stay_frozen():
     gc.freeze()
     try:
         frozen = gc.get_freeze_count()
-        with not_collecting():
+        with gc_paused():
             pass
         assert gc.get_freeze_count() >= frozen - 100  # some of them may be gone
     finally:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.util import machine
-from map_reduce.util.machine import MemoryRoom, Room, memory_bytes, processors
+from map_reduce.util.machine import CgroupMemory, MemoryHeadroom, memory_bytes, processors
 
 MIB = 1 << 20
 
@@ -19,8 +19,8 @@ class Groups:
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "cgroup"
         self.folder.mkdir()
-        self.of_process = folder / "of_process"
-        self.of_process.write_text("")
+        self.cgroup_file = folder / "cgroup_file"
+        self.cgroup_file.write_text("")
 
     def write(self, name: str, text: object) -> None:
         path = self.folder / name
@@ -28,10 +28,10 @@ class Groups:
         path.write_text(f"{text}\n")
 
     def memory_mb(self) -> float:
-        return memory_bytes(self.folder, self.of_process) / MIB
+        return memory_bytes(self.folder, self.cgroup_file) / MIB
 
     def processors(self) -> int:
-        return processors(self.folder, self.of_process)
+        return processors(self.folder, self.cgroup_file)
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ def groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Groups:
 
 
 def test_without_groups_all_of_the_machine(groups: Groups) -> None:
-    groups.of_process.unlink()
+    groups.cgroup_file.unlink()
     assert groups.processors() == 8
     assert groups.memory_mb() > 100
 
 
 def test_version_2_the_tightest_of_all_parents(groups: Groups) -> None:
-    groups.of_process.write_text("0::/user/service\n")
+    groups.cgroup_file.write_text("0::/user/service\n")
     groups.write("cgroup.controllers", "cpu memory")
     groups.write("user/service/memory.max", "max")
     groups.write("user/service/cpu.max", "600000 100000")
@@ -60,7 +60,7 @@ def test_version_2_the_tightest_of_all_parents(groups: Groups) -> None:
 
 
 def test_version_1_the_tightest_of_all_parents(groups: Groups) -> None:
-    groups.of_process.write_text("5:cpu,cpuacct:/a/b\n4:memory:/a/b\n1:name=systemd:/x\n0::/\n")
+    groups.cgroup_file.write_text("5:cpu,cpuacct:/a/b\n4:memory:/a/b\n1:name=systemd:/x\n0::/\n")
     groups.write("memory/a/b/memory.limit_in_bytes", 9223372036854771712)
     groups.write("memory/a/memory.limit_in_bytes", 64 * MIB)
     groups.write("memory/memory.limit_in_bytes", 9223372036854771712)
@@ -72,7 +72,7 @@ def test_version_1_the_tightest_of_all_parents(groups: Groups) -> None:
 
 
 def test_a_container_sees_its_own_group_as_the_root(groups: Groups) -> None:
-    groups.of_process.write_text("4:memory:/docker/0123\n0::/../other\n")
+    groups.cgroup_file.write_text("4:memory:/docker/0123\n0::/../other\n")
     groups.write("memory/memory.limit_in_bytes", 64 * MIB)
     groups.write("unified/memory.max", 48 * MIB)
     assert groups.memory_mb() == 48
@@ -81,7 +81,7 @@ def test_a_container_sees_its_own_group_as_the_root(groups: Groups) -> None:
 def test_cgroup_v2_headroom_is_that_of_the_fullest_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    groups.of_process.write_text("0::/pod/container\n")
+    groups.cgroup_file.write_text("0::/pod/container\n")
     groups.write("cgroup.controllers", "cpu memory")
     for group, limit_mb, used_mb in (("pod", 64, 60), ("pod/container", 32, 8)):
         groups.write(f"{group}/memory.max", limit_mb * MIB)
@@ -89,45 +89,45 @@ def test_cgroup_v2_headroom_is_that_of_the_fullest_group(
         groups.write(f"{group}/memory.stat", f"anon 5\nactive_file {MIB}\ninactive_file {MIB}")
     monkeypatch.setattr(machine, "MEMINFO", groups.folder / "meminfo")
     groups.write("meminfo", "SwapTotal: 0 kB\nSwapFree: 0 kB")
-    room = MemoryRoom(groups.folder, groups.of_process)
-    assert room.look() == Room(6 * MIB, 64 * MIB), "files count as free"
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
+    assert room.look() == MemoryHeadroom(6 * MIB, 64 * MIB), "files count as free"
     groups.write("pod/memory.swap.max", 8 * MIB)
     groups.write("pod/memory.swap.current", 5 * MIB)
     groups.write("meminfo", "SwapTotal: 9999 kB\nSwapFree: 9999 kB")
-    assert room.look() == Room(9 * MIB, 64 * MIB)
+    assert room.look() == MemoryHeadroom(9 * MIB, 64 * MIB)
     groups.write("pod/memory.max", "max")
     groups.write("pod/container/memory.max", "max")
     assert room.look() is None
 
 
 def test_cgroup_v1_headroom(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    groups.of_process.write_text("4:memory:/docker/0123\n")
+    groups.cgroup_file.write_text("4:memory:/docker/0123\n")
     groups.write("memory/memory.limit_in_bytes", 64 * MIB)
     groups.write("memory/memory.usage_in_bytes", 60 * MIB)
     groups.write("memory/memory.stat", f"active_file 7\ntotal_inactive_file {MIB}")
     groups.write("memory/cgroup.procs", "7\n8")
-    room = MemoryRoom(groups.folder, groups.of_process)
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
     assert room.processes() == [7, 8]
     groups.write("memory/memory.memsw.limit_in_bytes", 72 * MIB)
     groups.write("memory/memory.memsw.usage_in_bytes", 65 * MIB)
     monkeypatch.setattr(machine, "MEMINFO", groups.folder / "meminfo")
     for free_mb, left_mb in ((0, 5), (2, 7), (100, 8)):
         groups.write("meminfo", f"SwapFree: {free_mb << 10} kB")
-        assert room.look() == Room(left_mb * MIB, 64 * MIB)
+        assert room.look() == MemoryHeadroom(left_mb * MIB, 64 * MIB)
 
 
 def test_a_group_without_usage_figures_is_not_watched(groups: Groups) -> None:
-    groups.of_process.write_text("0::/pod\n")
+    groups.cgroup_file.write_text("0::/pod\n")
     groups.write("cgroup.controllers", "memory")
     groups.write("pod/memory.max", 64 * MIB)
-    room = MemoryRoom(groups.folder, groups.of_process)
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
     assert room.look() is None
     assert room.processes() == []
 
 
 LOOKS_AMONG_THREADS = """
 import gc, sys, threading, time
-from map_reduce.util.gc_pause import frame_of
+from map_reduce.util.gc_pause import get_thread_frame as frame_of
 
 looks = False
 

@@ -14,7 +14,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.util.ordering import IncomparableError, Ranked, in_order, less, rank, ranks_of
+from map_reduce.util.ordering import (
+    IncomparableError,
+    Ranked,
+    choose_sort_key,
+    in_order,
+    less,
+    rank,
+)
 
 NAN = float("nan")
 
@@ -144,7 +151,7 @@ def test_equals_stay_in_the_order_in_which_they_came():
     ],
 )
 def test_the_quickest_way_that_is_right_is_taken(values, key):
-    assert ranks_of(values) is key
+    assert choose_sort_key(values) is key
 
 
 def nested(depth, leaf):

@@ -22,12 +22,12 @@ from store_servers import WebServer, nothing_kept, web_server
 
 from map_reduce import Csv, Files, Job
 from map_reduce.client.history.listing import past_jobs
-from map_reduce.client.history.sources import remembered
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.history.sources import find_past_job
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history.entries import encoded
-from map_reduce.jobs.history.store import NEW, History
+from map_reduce.jobs.history.entries import encode_entry
+from map_reduce.jobs.history.store import CURRENT_FILE, History
 from map_reduce.messages import PastJob, Progress
 from map_reduce.readers.storage import time_limits
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
@@ -66,7 +66,7 @@ def web() -> Iterator[WebServer]:
 
 def error_text(data: object) -> str:
     with pytest.raises(MapReduceError) as caught:
-        read_input(data)
+        describe_input(data)
     return "".join(traceback.format_exception(caught.value))
 
 
@@ -85,7 +85,7 @@ def test_errors_and_logs_of_an_address(
     assert HIDDEN not in error_text(Path(address)) + error_text(f" {address}")
     assert HIDDEN not in repr(Csv(address)) + public_name(address)
     with pytest.raises(MapReduceError) as caught:
-        place_of(address)
+        open_destination(address)
     assert HIDDEN not in str(caught.value)
 
 
@@ -145,10 +145,10 @@ def test_an_old_history_opens_and_is_shown_without_secrets(tmp_path: Path) -> No
     old = PastJob(
         "a" * 64, f"http://host/a?s={HIDDEN}", 1.0, 2.0, 1, Progress("done"), 0, command=command
     )
-    (tmp_path / NEW).write_bytes(b"\n%b\n" % encoded(old))
+    (tmp_path / CURRENT_FILE).write_bytes(b"\n%b\n" % encode_entry(old))
     history = History(tmp_path, jobs_max=9, days_max=1, wall_s=lambda: 3.0)
     assert [job.name for job in past_jobs(history)] == ["http://host/a?…"]
-    job = remembered(history, old.job_id)
+    job = find_past_job(history, old.job_id)
     assert job is not None
     assert job.command == "map-reduce run 'http://host/a?…' --map words"
 

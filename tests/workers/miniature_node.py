@@ -15,14 +15,14 @@ from pathlib import Path
 import worker_orders
 from worker_orders import NODE, Gate, order, start, telling
 
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.pool import ProcessWorkerPool
-from map_reduce.workers.pool.spawner import Births
+from map_reduce.workers.pool.spawner import WorkerSpawner
 
 
 def main(work: str, gate: str, scratch: str) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
-    worker_spawner = Births(Launch(NODE, 0, Path(scratch)))
+    worker_spawner = WorkerSpawner(LaunchSettings(NODE, 0, Path(scratch)))
     pool = ProcessWorkerPool(2, worker_spawner, tasks_per_worker_max=100, warm=2)
     start(pool, order(telling(Gate(gate), getattr(worker_orders, work)), [0]))
     try:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from map_reduce.messages import AttemptId, CheckWork, Functions, StartAttempt
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.workers.pool.fair_queue import TURN_S, FairQueue
-from map_reduce.workers.protocol import Assignment, JobKey
+from map_reduce.workers.interface import Assignment, JobKey
+from map_reduce.workers.pool.fair_queue import TIME_SLICE_S, FairQueue
 
 
 class Slots:
@@ -146,7 +146,7 @@ def test_tasks_are_taken_ahead_from_one_job_until_its_turn_ends():
     queue = slots.queue
     task = queue.take()
     for _ in range(3):
-        slots.now_s += 0.4 * TURN_S
+        slots.now_s += 0.4 * TIME_SLICE_S
         ahead = queue.take_ahead(job("a"))
         queue.end(task)
         task = ahead or queue.take()
@@ -201,6 +201,6 @@ def test_a_slot_goes_on_with_its_job_for_a_turn():
     while (task := slots.queue.take(last)) is not None:
         changes += task.job != last
         last = task.job
-        slots.now_s += TURN_S / 10
+        slots.now_s += TIME_SLICE_S / 10
         slots.queue.end(task)
     assert changes <= 4 * 20 / 10 + 4

@@ -37,14 +37,14 @@ from worker_orders import (
     workers_of,
 )
 
-from map_reduce.util.machine import MemoryRoom, Room, memory_of
+from map_reduce.util.machine import CgroupMemory, MemoryHeadroom, read_process_memory
 from map_reduce.workers import interpreter
-from map_reduce.workers.child.forkserver import _Worker
+from map_reduce.workers.child.forkserver import _ForkedChild
 from map_reduce.workers.pool import forkserver_client, handle, idle, spawner
 from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
-pytestmark = pytest.mark.skipif(not interpreter.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system")
 
 
 @contextmanager
@@ -133,7 +133,9 @@ def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(idle, "REST_S", 0.5)  # the second worker is taken before others come
+    monkeypatch.setattr(
+        idle, "REFILL_DELAY_S", 0.5
+    )  # the second worker is taken before others come
     with two_workers(scratch) as pool:
         worker = process_of(pool)
         former = fork_server_pid(worker)
@@ -201,7 +203,7 @@ def test_a_fork_server_that_is_suspended_is_replaced(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
-    monkeypatch.setattr(idle, "REST_S", 0.5)  # none is asked of the fork server meanwhile
+    monkeypatch.setattr(idle, "REFILL_DELAY_S", 0.5)  # none is asked of the fork server meanwhile
     with process_pool(scratch) as pool:
         assert spare_pids(pool)
         former = fork_server_pid(process_of(pool))
@@ -209,7 +211,7 @@ def test_a_fork_server_that_is_suspended_is_replaced(
         with monkeypatch.context() as patch:
             patch.setattr(pool_slot, "START_WAIT_S", 0.1)
             patch.setattr(pool_slot, "START_TRIES", 1)
-            patch.setattr(forkserver_client, "BIRTH_WAIT_S", 0.0)
+            patch.setattr(forkserver_client, "FORK_WAIT_S", 0.0)
             for worker in workers_of():
                 worker.kill()
             wait_for(lambda: not any(child.is_alive() for child in pool._idle._spares))
@@ -244,7 +246,7 @@ def test_without_a_fork_server_each_worker_is_an_interpreter(
 
 
 def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interpreter, "HAS_TEMPLATES", False)
+    monkeypatch.setattr(interpreter, "HAS_FORK_SERVER", False)
     with process_pool(scratch) as pool:
         for die, how in (
             (lambda: os._exit(3), "exited with status 3"),
@@ -259,12 +261,12 @@ def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyP
         start(pool, order(lambda index, item: forever(), [0]))
 
 
-class Filling(MemoryRoom):
+class Filling(CgroupMemory):
     """A container in which this test's workers are."""
 
-    def look(self) -> Room:
-        used = sum(memory_of(worker.pid) for worker in workers_of())
-        return Room((300 << 20) - used, 300 << 20)
+    def look(self) -> MemoryHeadroom:
+        used = sum(read_process_memory(worker.pid) for worker in workers_of())
+        return MemoryHeadroom((300 << 20) - used, 300 << 20)
 
 
 def test_workers_with_interpreters_of_their_own_are_watched_too(
@@ -273,8 +275,8 @@ def test_workers_with_interpreters_of_their_own_are_watched_too(
     def fill(index: int, item: int) -> list[tuple[str, int]]:
         return [("filled", len([b"x" * (1 << 20) for _ in range(item)]))]
 
-    monkeypatch.setattr(interpreter, "HAS_TEMPLATES", False)
-    monkeypatch.setattr(spawner, "MemoryRoom", Filling)
+    monkeypatch.setattr(interpreter, "HAS_FORK_SERVER", False)
+    monkeypatch.setattr(spawner, "CgroupMemory", Filling)
     with process_pool(scratch) as pool:
         assert run(pool, fill, [20]) == {"filled": [20]}
         failed = start(pool, order(fill, [2000], together=True)).failed()
@@ -287,7 +289,7 @@ def test_a_worker_without_its_own_process_group_is_killed_too() -> None:
     assert os.getpgid(process.pid) == os.getpgrp()
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        _Worker(process.pid, ours).kill()
+        _ForkedChild(process.pid, ours).kill()
     assert process.wait(60) == -signal.SIGKILL
 
 

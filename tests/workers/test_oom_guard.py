@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.util.machine import MemoryRoom, Room
+from map_reduce.util.machine import CgroupMemory, MemoryHeadroom
 from map_reduce.workers.oom_guard import (
-    Greediest,
-    OneProcessor,
-    Warden,
-    greediest_of,
+    LargestWorker,
+    OomGuard,
+    ProcessorPinning,
+    find_largest_worker,
     oom_score_of_workers,
 )
 
@@ -46,7 +46,7 @@ class Worker:
         self.is_stopped = number == signal.SIGSTOP
 
 
-class Crowd(MemoryRoom, OneProcessor):
+class Crowd(CgroupMemory, ProcessorPinning):
     """Such workers, each replaced as it ends, in a container on a busy machine: the guard looks
     late, but not if all share its processor."""
 
@@ -64,13 +64,13 @@ class Crowd(MemoryRoom, OneProcessor):
     def ended(self) -> int:
         return next(copy(self.numbers)) - 1 - len(self.workers)
 
-    def look(self) -> Room:
+    def look(self) -> MemoryHeadroom:
         used = sum(worker.used_bytes for worker in self.workers) + self.other_bytes
-        return Room(int(self.limit_bytes - used), self.limit_bytes)
+        return MemoryHeadroom(int(self.limit_bytes - used), self.limit_bytes)
 
-    def find_largest(self, workers: Collection[int], processes: Collection[int]) -> Greediest:
+    def find_largest(self, workers: Collection[int], processes: Collection[int]) -> LargestWorker:
         most = max((worker for worker in self.workers if worker.pid in workers), key=_use)
-        return Greediest(most.pid, int(most.used_bytes), sum(map(_use, self.workers)))
+        return LargestWorker(most.pid, int(most.used_bytes), sum(map(_use, self.workers)))
 
     def pin(self, workers: Collection[int], processes: Collection[int]) -> None:
         self.is_shared = True
@@ -79,7 +79,7 @@ class Crowd(MemoryRoom, OneProcessor):
         self.is_shared = False
 
     def live(self, seconds: float) -> Crowd:
-        guard = Warden(self, lambda: self.now_s, self.find_largest, self)
+        guard = OomGuard(self, lambda: self.now_s, self.find_largest, self)
         while self.now_s < 1.0 + seconds:
             guard.check(self.workers)
             assert guard.wait_s is not None
@@ -151,7 +151,7 @@ def test_workers_that_waited_go_on_one_by_one() -> None:
     crowd.other_bytes = 350 * MIB
     oom_kill, *others = crowd.workers
     oom_kill.used_bytes = 150 * MIB
-    guard = Warden(crowd, lambda: crowd.now_s, crowd.find_largest, crowd)
+    guard = OomGuard(crowd, lambda: crowd.now_s, crowd.find_largest, crowd)
     waiting = []
     for _ in range(5):
         guard.check(crowd.workers)
@@ -163,7 +163,7 @@ def test_workers_that_waited_go_on_one_by_one() -> None:
 
 
 def test_without_a_limit_nothing_is_watched(tmp_path: Path) -> None:
-    guard = Warden(MemoryRoom(tmp_path))
+    guard = OomGuard(CgroupMemory(tmp_path))
     worker = Worker(7)
     guard.check([worker])
     assert guard.wait_s is None
@@ -208,13 +208,13 @@ def start() -> Iterator[Start]:
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="other systems have no such limit")
 def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) -> None:
     script, small, large = start(90, "script"), start(1), start(30)
-    assert greediest_of([small, large], [script, small, large]).pid == large
+    assert find_largest_worker([small, large], [script, small, large]).pid == large
     child = start(60, "script", group=small)
-    found = greediest_of([small, large], [script, small, large, child])
+    found = find_largest_worker([small, large], [script, small, large, child])
     assert found.pid == small
     assert 61 * MIB < found.used_bytes < 130 * MIB
     assert found.filled_bytes > found.used_bytes - 32 * MIB, "the large one counts too"
-    assert greediest_of([large], [script, small, large, child]) == Greediest(), (
+    assert find_largest_worker([large], [script, small, large, child]) == LargestWorker(), (
         "another node's to end"
     )
 
@@ -227,7 +227,7 @@ def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(st
     if len(usual) > 1:
         os.sched_setaffinity(child, {min(usual)})  # as user code may have chosen
     before = [os.sched_getaffinity(pid) for pid in (worker, child)]
-    processor = OneProcessor()
+    processor = ProcessorPinning()
     processor.pin([worker], [worker, other, child])
     try:
         mine = os.sched_getaffinity(0)

@@ -28,14 +28,14 @@ from worker_orders import (
 
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, ownership, process_settings, process_state
-from map_reduce.shipping.bundle import _begun_by
+from map_reduce.shipping.bundle import _prepend_bundle
 from map_reduce.workers import interpreter
 from map_reduce.workers.frames import Imported
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.interface import JobKey
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool import forkserver_client, spawner
-from map_reduce.workers.protocol import JobKey
 
-pytestmark = pytest.mark.skipif(not interpreter.HAS_TEMPLATES, reason="none on this system")
+pytestmark = pytest.mark.skipif(not interpreter.HAS_FORK_SERVER, reason="none on this system")
 
 
 def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:
@@ -77,9 +77,11 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
             yield "ahead", ("_multiarray_umath" in maps.read(), reader.MARK)
 
     def functions(imports: bytes, mark: str) -> Functions:
-        settings = process_settings.settings_taken()
-        cargo = arrival.Cargo({}, {}, settings, (), {}, variables={"MARK": mark})
-        pickled = _begun_by(pickle.dumps(cargo), by_value((about, the_list, None, numpy.sort)))
+        settings = process_settings.capture_settings()
+        cargo = arrival.CodeBundle({}, {}, settings, (), {}, variables={"MARK": mark})
+        pickled = _prepend_bundle(
+            pickle.dumps(cargo), by_value((about, the_list, None, numpy.sort))
+        )
         return Functions(pickled, None, imports, imports)
 
     with process_pool(scratch) as pool:
@@ -97,7 +99,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         assert not is_ahead(b"", "2")
         assert not is_ahead(b"two", "2")
         assert is_ahead(b"one", "1")
-        monkeypatch.setattr(spawner, "AHEAD_MAX", 1)
+        monkeypatch.setattr(spawner, "PRELOADED_SERVERS_MAX", 1)
         wait_for(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
         monkeypatch.setattr(forkserver_client, "_installed_at", lambda: "a package was updated")
@@ -146,8 +148,8 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         def end(self) -> None:
             pass
 
-    monkeypatch.setattr(spawner, "Template", Recorded)
-    worker_spawner = spawner.Births(Launch("", 0, scratch), in_script=True)
+    monkeypatch.setattr(spawner, "ForkServer", Recorded)
+    worker_spawner = spawner.WorkerSpawner(LaunchSettings("", 0, scratch), in_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
         worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
         worker_spawner._preloaded_server(b"")
@@ -158,11 +160,11 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
 def test_a_job_whose_modules_hide_others_causes_no_preloading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(process_state.HERE, "files", {"mine": "/home/a/mine.py"})
+    monkeypatch.setattr(process_state.PROCESS, "files", {"mine": "/home/a/mine.py"})
     known = [*sys.modules].index("numpy")
-    assert "numpy" in arrival.imported(known)[0]
-    monkeypatch.setattr(process_state.HERE, "files", {"json": "/home/a/json.py"})
-    assert arrival.imported(known)[0] == ()
+    assert "numpy" in arrival.imported_packages(known)[0]
+    monkeypatch.setattr(process_state.PROCESS, "files", {"json": "/home/a/json.py"})
+    assert arrival.imported_packages(known)[0] == ()
 
 
 def test_a_package_that_starts_a_thread_stays_with_the_jobs(
@@ -173,7 +175,7 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
         "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(ownership, "is_own", lambda module: False)
+    monkeypatch.setattr(ownership, "is_user_module", lambda module: False)
     lively = importlib.import_module("lively")
 
     def name(index: int, item: Any) -> Any:

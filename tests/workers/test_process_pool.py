@@ -41,10 +41,10 @@ from worker_orders import (
 
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.interface import Assignment, OutputData
 from map_reduce.workers.pool import handle, idle
 from map_reduce.workers.pool import slot as pool_slot
 from map_reduce.workers.pool.pool import ProcessWorkerPool
-from map_reduce.workers.protocol import Assignment, Made
 
 pytestmark = pytest.mark.long
 
@@ -280,7 +280,7 @@ def test_a_task_stopped_before_its_report_is_not_reported(
 ) -> None:
     plain, ended = pool._finished, threading.Event()
 
-    def finished(task: Assignment, outcome: Outcome | None, made: Made) -> None:
+    def finished(task: Assignment, outcome: Outcome | None, made: OutputData) -> None:
         if task.order.attempt.phase == "map":  # it has ended, and nobody has heard of it
             pool.stop("job", "map")
             ended.set()
@@ -295,7 +295,7 @@ def test_a_task_stopped_before_its_report_is_not_reported(
 
 
 def test_a_callback_that_fails_costs_its_slot_nothing(pool: ProcessWorkerPool) -> None:
-    def fault(outcome: Outcome, made: Made) -> None:
+    def fault(outcome: Outcome, made: OutputData) -> None:
         raise ZeroDivisionError
 
     for _ in range(pool.slots):
@@ -355,7 +355,7 @@ def test_processes_without_work_end_when_memory_is_short(
 ) -> None:
     with process_pool(scratch) as pool:
         waiting, clean = process_of(pool), spare_pids(pool)
-        monkeypatch.setattr(idle, "is_crowded", lambda room: True)
+        monkeypatch.setattr(idle, "is_memory_tight", lambda room: True)
         wait_until_gone(waiting)
         wait_until_gone(*clean)
         assert process_of(pool) not in (waiting, *clean)
@@ -376,9 +376,9 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
-    begin, for_a_slot = handle.Child.__init__, idle.Reserve.start
+    begin, for_a_slot = handle.WorkerHandle.__init__, idle.IdleWorkers.start
 
-    def slowly(child: handle.Child, *given: Any) -> None:
+    def slowly(child: handle.WorkerHandle, *given: Any) -> None:
         starters.append(threading.current_thread().name)
         is_starting.set()
         assert is_wanted.wait(WAIT_S)
@@ -386,12 +386,12 @@ def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
             raise OSError("too many open files")
         begin(child, *given)
 
-    def recording_start(*given: Any) -> handle.Child:
+    def recording_start(*given: Any) -> handle.WorkerHandle:
         is_wanted.set()
         return for_a_slot(*given)
 
-    monkeypatch.setattr(handle.Child, "__init__", slowly)
-    monkeypatch.setattr(idle.Reserve, "start", recording_start)
+    monkeypatch.setattr(handle.WorkerHandle, "__init__", slowly)
+    monkeypatch.setattr(idle.IdleWorkers, "start", recording_start)
     with process_pool(scratch) as pool:
         assert is_starting.wait(WAIT_S)
         assert process_of(pool)
@@ -546,7 +546,7 @@ def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
         for number, gate in enumerate(gates):
             start(pool, order(telling(gate, forever), [0], task=number))
             gate.wait()
-        monkeypatch.setattr(idle, "REST_S", 10 * WAIT_S)
+        monkeypatch.setattr(idle, "REFILL_DELAY_S", 10 * WAIT_S)
         pool.stop("job", "whole", 0)
         wait_for(lambda: len(pool._idle._in_use) == 1)
         with pool._lock:

@@ -39,8 +39,8 @@ order = partial(worker_orders.order, together=True)
 @pytest.fixture(autouse=True)
 def _whatever_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No attempt is too long to have another wait behind it, so that no test depends on time."""
-    monkeypatch.setattr(pool_slot, "BRISK_S", AGES_S)
-    monkeypatch.setattr(pool_slot, "LONG_S", AGES_S)
+    monkeypatch.setattr(pool_slot, "FAST_ATTEMPT_S", AGES_S)
+    monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", AGES_S)
 
 
 @pytest.fixture
@@ -255,7 +255,7 @@ def test_the_current_attempt_runs_out_of_time_alone(
 def test_none_waits_behind_a_long_one(
     scratch: Path, gate: Gate, way_on: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool_slot, "LONG_S", 0.02)
+    monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", 0.02)
     other_gate, other_way = Gate(tmp_path / "other gate"), Gate(tmp_path / "other way")
     with process_pool(scratch, slots=2, warm=2) as pool:
         first = start(pool, order(held(gate, way_on), [0], task=100))
@@ -293,7 +293,7 @@ def test_every_attempt_is_answered_once_whichever_messages_cross(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, long_s: float
 ) -> None:
     """With 0 s all that a process was told of is asked for at once, as it begins perhaps."""
-    monkeypatch.setattr(pool_slot, "LONG_S", long_s)
+    monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", long_s)
 
     def now_and_then(index: int, item: int) -> Any:
         if item % 50 == 33:

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from pyarrow import parquet
 
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.reduce import output
-from map_reduce.execution.reduce.formatting import Formatted
-from map_reduce.execution.reduce.output import writer_for
+from map_reduce.execution.reduce.formatting import FormattingReduce
+from map_reduce.execution.reduce.output import create_result_writer
 
 
 def written(folder: Path, *parts: dict[Any, Any]) -> Any:
     """The table that is made of some results at a time."""
-    writer = writer_for(Formatted(max, "parquet"), folder / "out")
+    writer = create_result_writer(FormattingReduce(max, "parquet"), folder / "out")
     for part in parts:
         writer.keys.extend(part)
         writer.values.extend(part.values())
@@ -52,6 +52,6 @@ def test_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("parts", [({"a": 1, "b": "x"},), ({"a": 1}, {"b": "x"})])
 def test_results_without_a_common_type(tmp_path: Path, parts: tuple[dict[str, Any], ...]) -> None:
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(UserCodeFailure) as stopped:
         written(tmp_path, *parts)
     assert "from reduce, or save the results in another format" in str(stopped.value.original)

@@ -9,45 +9,45 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.workers.trace_file import Note, Noted, read_note
+from map_reduce.workers.trace_file import TraceEntry, TraceWriter, read_trace
 
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=100), min_size=1))
 def test_the_last_text_is_read(texts: list[str]) -> None:
     with TemporaryDirectory() as folder:
         path = Path(folder, "note")
-        note = Note(path)
+        note = TraceWriter(path)
         for text in texts:
             note.write(text)
-            assert read_note(path) == text
+            assert read_trace(path) == text
         note.close()
-        assert read_note(path) == texts[-1]
+        assert read_trace(path) == texts[-1]
 
 
 def test_there_is_none_before_the_first(tmp_path: Path) -> None:
-    Note(tmp_path / "note").close()
-    assert read_note(tmp_path / "note") == ""
-    assert read_note(tmp_path / "nowhere") == ""
+    TraceWriter(tmp_path / "note").close()
+    assert read_trace(tmp_path / "note") == ""
+    assert read_trace(tmp_path / "nowhere") == ""
 
 
 @pytest.mark.parametrize("data", [b"", b"\1", b"\3" * 4097])
 def test_a_file_that_is_no_trace_says_nothing(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "note").write_bytes(data)
-    assert read_note(tmp_path / "note") == ""
+    assert read_trace(tmp_path / "note") == ""
 
 
 def test_long_text_is_cut_and_what_is_not_unicode_is_replaced(tmp_path: Path) -> None:
-    note = Note(tmp_path / "note")
+    note = TraceWriter(tmp_path / "note")
     note.write("é" * 5000)
-    assert set(read_note(tmp_path / "note").rstrip("\ufffd")) == {"é"}
+    assert set(read_trace(tmp_path / "note").rstrip("\ufffd")) == {"é"}
     note.write("a\udcffb")
-    assert read_note(tmp_path / "note") == "a?b"
+    assert read_trace(tmp_path / "note") == "a?b"
     note.close()
 
 
 def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path) -> None:
     path = tmp_path / "note"
-    note = Note(path)
+    note = TraceWriter(path)
     note.write("first")
     note.write("second")
     before = path.read_bytes()
@@ -62,7 +62,7 @@ def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path)
         for place in changed[:count]:
             torn[place] = after[place]
         path.write_bytes(torn)
-        assert read_note(path) == "second"
+        assert read_trace(path) == "second"
 
 
 @given(
@@ -75,17 +75,17 @@ def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path)
 def test_a_trace_about_a_record_is_read_back(
     phase: str, position: int, begun_s: float, where: str, record: str
 ) -> None:
-    entry = Noted(phase, position, begun_s, where, record)
-    assert Noted.parse(entry.text()) == entry
+    entry = TraceEntry(phase, position, begun_s, where, record)
+    assert TraceEntry.parse(entry.text()) == entry
 
 
 @pytest.mark.parametrize("text", ["", "item 3", "map\0x\01.0\0where\0", "map\01\0", "\0\0\0\0"])
 def test_a_text_that_names_no_record(text: str) -> None:
-    assert Noted.parse(text) is None
+    assert TraceEntry.parse(text) is None
 
 
 def test_a_long_place_is_cut_and_the_record_still_reported() -> None:
-    entry = Noted("map", 3, 1.0, "x" * 5000, "'r'")
-    read = Noted.parse(entry.text())
+    entry = TraceEntry("map", 3, 1.0, "x" * 5000, "'r'")
+    read = TraceEntry.parse(entry.text())
     assert read is not None
     assert (read.where, read.record) == ("x" * 1000, "'r'")

@@ -23,9 +23,9 @@ from map_reduce.workers.frames import (
     Recalled,
     Report,
     Run,
-    daemon_side,
-    framed,
-    worker_side,
+    encode_frame,
+    node_frame_reader,
+    worker_frame_reader,
 )
 
 COUNTS = st.integers(0, 2**63)
@@ -39,7 +39,7 @@ MESSAGES: st.SearchStrategy[FromWorker] = st.one_of(
 
 def received(data: bytes, pieces: list[int]) -> list[FromWorker]:
     """What the daemon's side reads from ``data`` when it arrives in pieces of these sizes."""
-    reader = daemon_side()
+    reader = node_frame_reader()
     found: list[FromWorker] = []
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -60,7 +60,7 @@ def received(data: bytes, pieces: list[int]) -> list[FromWorker]:
 def test_messages_arrive_whole_however_the_stream_is_cut(
     messages: list[FromWorker], pieces: list[int]
 ) -> None:
-    data = b"".join(framed(message) for message in messages)
+    data = b"".join(encode_frame(message) for message in messages)
     assert received(data, pieces) == messages
 
 
@@ -88,12 +88,12 @@ def test_an_announced_length_is_bounded() -> None:
 def test_a_frame_that_is_too_long_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "FRAME_BYTES_MAX", 100)
     with pytest.raises(ProtocolError, match="at most 100"):
-        framed(Report(1, 2, 3, "x" * 100))
+        encode_frame(Report(1, 2, 3, "x" * 100))
 
 
 def test_text_that_is_not_unicode_is_not_sent() -> None:
     with pytest.raises(ProtocolError, match="Unicode"):
-        framed(Report(1, 2, 3, "\udcff"))
+        encode_frame(Report(1, 2, 3, "\udcff"))
 
 
 def test_an_order_arrives_with_its_paths_whatever_their_bytes() -> None:
@@ -101,10 +101,10 @@ def test_an_order_arrives_with_its_paths_whatever_their_bytes() -> None:
     local = LocalInput(strange, strange / "split", (LocalSource(strange / "source", 3, 4),))
     wanted = order(the_list, [1])
     run = Run(7, wanted, local, strange)
-    reader = worker_side()
+    reader = worker_frame_reader()
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        theirs.sendall(framed(run))
+        theirs.sendall(encode_frame(run))
         reader.receive(ours)
     [arrived] = reader.messages()
     assert isinstance(arrived, Run)

@@ -13,8 +13,8 @@ from worker_orders import WAIT_S, Ends, Gate, files_in, forever, order, process_
 
 from map_reduce.messages import MapOutput, MapWork, Rest, StartAttempt
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.pool import ProcessWorkerPool
-from map_reduce.workers.protocol import Assignment
 
 
 def keeping_all(wanted: StartAttempt) -> StartAttempt:

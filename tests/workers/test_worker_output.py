@@ -15,8 +15,8 @@ from worker_orders import Ends, order, result_of
 
 from map_reduce.messages import WrittenLine
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.pool import ProcessWorkerPool
-from map_reduce.workers.protocol import Assignment
 
 
 def written(

@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages import MapOutput
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
-from map_reduce.workers.trace_file import read_note
+from map_reduce.workers.trace_file import read_trace
 from map_reduce.workers.user import WorkerUser
 
 NOBODY = pwd.getpwuid(65534).pw_name if os.getuid() == 0 else ""
@@ -126,7 +126,7 @@ def test_a_trace_that_leads_elsewhere_is_not_read(tmp_path: Path, trick: str) ->
         note.mkdir()
     else:
         note.write_bytes(b"\1" + bytes(10_000))
-    assert read_note(note) == ""
+    assert read_trace(note) == ""
 
 
 def _who(index: int, item: Any) -> Any:

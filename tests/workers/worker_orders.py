@@ -34,10 +34,10 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.pool import ProcessWorkerPool
-from map_reduce.workers.pool.spawner import Births
-from map_reduce.workers.protocol import Assignment, Made, WorkerPool
+from map_reduce.workers.pool.spawner import WorkerSpawner
 
 NODE = "127.0.0.1:4711"
 WAIT_S = 30.0
@@ -118,12 +118,12 @@ class Ends:
     """A callback for submit that keeps what it is called with."""
 
     def __init__(self) -> None:
-        self._ends: SimpleQueue[tuple[Outcome, Made]] = SimpleQueue()
+        self._ends: SimpleQueue[tuple[Outcome, OutputData]] = SimpleQueue()
 
-    def __call__(self, outcome: Outcome, made: Made) -> None:
+    def __call__(self, outcome: Outcome, made: OutputData) -> None:
         self._ends.put((outcome, made))
 
-    def next(self) -> tuple[Outcome, Made]:
+    def next(self) -> tuple[Outcome, OutputData]:
         return self._ends.get(timeout=WAIT_S)
 
     def outcome(self) -> Outcome:
@@ -297,8 +297,8 @@ def process_pool(scratch: Path, slots: int = 1, **more: Any) -> Iterator[Process
         name: more.pop(name) for name in ("tasks_per_worker_max", "warm") if name in more
     }
     in_script = more.pop("in_script", False)
-    worker_spawner = Births(
-        Launch(NODE, more.pop("hash_seed", 0), scratch, **more), in_script=in_script
+    worker_spawner = WorkerSpawner(
+        LaunchSettings(NODE, more.pop("hash_seed", 0), scratch, **more), in_script=in_script
     )
     pool = ProcessWorkerPool(
         slots, worker_spawner, **{"tasks_per_worker_max": 1000, **pool_processes}

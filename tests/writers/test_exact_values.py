@@ -26,20 +26,20 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import maps, reducers
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
 from map_reduce.client.inputs.item_splits import item_chunks
-from map_reduce.client.inputs.key_sampling import picked_rows
-from map_reduce.client.results.destinations import place_of
+from map_reduce.client.inputs.key_sampling import sample_frame_rows
+from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches
 from map_reduce.files import Parquet
 from map_reduce.readers import tables
 from map_reduce.readers.lines import Undecodable
-from map_reduce.writers.arrow import table_of
+from map_reduce.writers.arrow import build_table
 from map_reduce.writers.pandas_frames import to_pandas
-from map_reduce.writers.text import line_of
+from map_reduce.writers.text import line_formatter
 
 DAY = date(2024, 3, 9)
 NOON = datetime(2024, 3, 9, 12, 30, 0, 7)
@@ -68,11 +68,13 @@ def text_of(value: Any) -> str:
 
 def read(source: Any, *, keep_bad: bool = False) -> list[Any]:
     """The records that map gets."""
-    job_input: Any = read_input(source)
+    job_input: Any = describe_input(source)
     splits = (
-        file_plan(job_input, 2).splits if isinstance(source, Parquet) else item_chunks(job_input, 2)
+        plan_file_splits(job_input, 2).splits
+        if isinstance(source, Parquet)
+        else item_chunks(job_input, 2)
     )
-    batches = (batch for split in splits for batch in batches_of(split, None, keep_bad=keep_bad))
+    batches = (batch for split in splits for batch in read_batches(split, None, keep_bad=keep_bad))
     return [value for batch in batches for value in batch.values]
 
 
@@ -328,8 +330,8 @@ def test_int96_as_other_writers_store_it(
 
 
 def test_the_sample_of_a_frame_has_no_bad_records() -> None:
-    source: Any = read_input(pa.table({"x": pa.array([1 << 30, None], pa.date32())}))
-    [picked] = picked_rows(source.records)
+    source: Any = describe_input(pa.table({"x": pa.array([1 << 30, None], pa.date32())}))
+    [picked] = sample_frame_rows(source.records)
     assert pickle.loads(picked.data) == [(1, {"x": None}, "", 1)]
     with pytest.raises(InputError, match="row 0 of the data frame"):
         list(source.records)
@@ -337,10 +339,10 @@ def test_the_sample_of_a_frame_has_no_bad_records() -> None:
 
 IN_A_NEW_PROCESS = """
 import sys
-from map_reduce.client.inputs.describe import read_input
-from map_reduce.client.inputs.file_splits import file_plan
+from map_reduce.client.inputs.describe import describe_input as read_input
+from map_reduce.client.inputs.file_splits import plan_file_splits as file_plan
 from map_reduce.files import Parquet
-from map_reduce.execution.batches import batches_of
+from map_reduce.execution.batches import read_batches as batches_of
 
 class NoPandas:
     def find_spec(self, name, *rest):
@@ -411,7 +413,7 @@ RESULTS = [
 def written(values: list[Any], form: str, folder: Path) -> list[Any]:
     """The values after they were written as results, and read again."""
     if form in ("arrow", "pandas"):
-        table = table_of(range(len(values)), values)
+        table = build_table(range(len(values)), values)
         if form == "arrow":
             return table["value"].to_pylist()
         column = to_pandas(table)["value"]
@@ -422,7 +424,7 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
         "batches": [[[pair] for pair in pairs]],
         "tasks": [[[pair]] for pair in pairs],
     }
-    save(parts[form], place_of(folder / "out"), "parquet")
+    save(parts[form], open_destination(folder / "out"), "parquet")
     return pq.read_table(folder / "out")["value"].to_pylist()
 
 
@@ -460,15 +462,15 @@ def test_means_of_decimals_with_and_without_places(tmp_path: Path, form: str) ->
 
 
 def test_small_ints_with_none_are_floats_in_pandas() -> None:
-    frame = to_pandas(table_of([BIG, None], [1, None]))
+    frame = to_pandas(build_table([BIG, None], [1, None]))
     assert [*map(str, frame.dtypes)] == ["Int64", "float64"]
 
 
 def test_no_column_replaces_another() -> None:
-    table = table_of(["a"], [{"value_key": 1, "key": 2}])
+    table = build_table(["a"], [{"value_key": 1, "key": 2}])
     assert table.to_pylist() == [{"key": "a", "value_key": 1, "value_value_key": 2}]
     with pytest.raises(ConfigError, match="must differ"):
-        table_of(["a"], [1], ["n", "n"])
+        build_table(["a"], [1], ["n", "n"])
 
 
 def test_a_type_that_parquet_lacks(tmp_path: Path) -> None:
@@ -495,11 +497,11 @@ def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
     for form, expected in (("jsonl", as_json), ("csv", as_csv)):
         if expected is BAD:
             with pytest.raises(OutputError, match="It is 'k': "):
-                line_of(form)("k", value)
+                line_formatter(form)("k", value)
         elif form == "csv":
-            assert line_of(form)("k", value) == f"k,{expected}\n"
+            assert line_formatter(form)("k", value) == f"k,{expected}\n"
         else:
-            assert json.loads(line_of(form)("k", value)) == ["k", expected]
+            assert json.loads(line_formatter(form)("k", value)) == ["k", expected]
 
 
 @pytest.mark.parametrize(

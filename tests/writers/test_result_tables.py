@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from map_reduce.errors import OutputError
-from map_reduce.writers.arrow import fitting, table_of
+from map_reduce.writers.arrow import build_table, check_fits_table
 
 
 class Place(NamedTuple):
@@ -48,7 +48,7 @@ class Place(NamedTuple):
     ],
 )
 def test_columns(results: dict[Any, Any], columns: dict[str, list[Any]]) -> None:
-    assert table_of([*results], [*results.values()]).to_pydict() == columns
+    assert build_table([*results], [*results.values()]).to_pydict() == columns
 
 
 @pytest.mark.parametrize(
@@ -60,13 +60,13 @@ def test_columns(results: dict[Any, Any], columns: dict[str, list[Any]]) -> None
 )
 def test_a_result_that_no_column_can_hold(value: Any, fits: bool) -> None:
     if fits:
-        assert fitting("a", value) is value
+        assert check_fits_table("a", value) is value
     else:
         with pytest.raises(OutputError, match="It is 'a': "):
-            fitting("a", value)
+            check_fits_table("a", value)
 
 
 @pytest.mark.parametrize("value", ["text", 1 << 70, object()])
 def test_a_value_that_does_not_fit_its_column_is_named(value: Any) -> None:
     with pytest.raises(OutputError, match=r"column 'value' cannot hold this value .* It is 3: "):
-        table_of([0, 1, 2, 3, 4], [1, 2, 3, value, 5])
+        build_table([0, 1, 2, 3, 4], [1, 2, 3, value, 5])

@@ -9,13 +9,13 @@ from map_reduce.errors import (
     NoNodeError,
 )
 from map_reduce.server.discovery import find_cluster
-from map_reduce.session.cluster import Access, connect_found
+from map_reduce.session.cluster import Session, connect_to_location
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
 def open_cluster(
     address: str | None, certs: str | Path | None = None, silent_s_max: float | None = None
-) -> Access:
+) -> Session:
     """Return a client's access to the cluster at ``address``, or to the one that is discovered.
 
     ``silent_s_max``: see :func:`~map_reduce.server.bootstrap.first_answer`.
@@ -28,7 +28,7 @@ def open_cluster(
     if discovered is None:
         raise NoNodeError("no cluster is known here; start one with: map-reduce cluster")
     try:
-        return connect_found(discovered, address, certs, silent_s_max=silent_s_max)
+        return connect_to_location(discovered, address, certs, silent_s_max=silent_s_max)
     except NoNodeError as error:
         if discovered.binding:
             raise
@@ -39,6 +39,6 @@ def open_cluster(
         ) from error
 
 
-def is_free(address: str | None) -> bool:
+def no_cluster_is_named(address: str | None) -> bool:
     """Whether neither a flag nor the environment names a cluster."""
     return address is None and not os.environ.get(ADDRESS_VARIABLE)

@@ -9,14 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from map_reduce.client.cluster.jobs import latest_of, lines_of
+from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import short
-from map_reduce.messages import (
-    ENDED,
-    NodeStatus,
-    names,
-)
+from map_reduce.client.formatting import short_id
+from map_reduce.messages import ENDED, NodeStatus, names
 from map_reduce.messages.identifiers import Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.server.health import ADVICE
@@ -24,11 +20,11 @@ from map_reduce.server.health import ADVICE
 JOBS_SHOWN_MAX = 10
 
 
-STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
+EXIT_STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
 """The exit status for each category of problem. 2 is for mistakes on the command line."""
 
 
-WAIT = (
+WAIT_ADVICE = (
     "wait a minute and run this again; if the problem remains, read the logs of the nodes that it "
     "names"
 )
@@ -38,7 +34,7 @@ class Finding(NamedTuple):
     """A problem of a cluster. The names of the fields appear in JSON.
 
     Attributes:
-        word: the category of the problem, a key of :data:`STATUSES`.
+        word: the category of the problem, a key of :data:`EXIT_STATUSES`.
         node: the address of the node, or "" if the problem concerns the whole cluster.
     """
 
@@ -47,10 +43,10 @@ class Finding(NamedTuple):
     text: str
 
     def __str__(self) -> str:
-        return f"problem with {self.word} (status {STATUSES[self.word]}): {self.told}"
+        return f"problem with {self.word} (status {EXIT_STATUSES[self.word]}): {self.description}"
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """The text, which begins with the name of the node."""
         if not self.node or self.text.startswith(f"{self.node} "):
             return self.text
@@ -60,11 +56,11 @@ class Finding(NamedTuple):
     def advice(self) -> str:
         """What to do; "" if the text says it."""
         if self.word == "ring":
-            return "" if self.node else WAIT
+            return "" if self.node else WAIT_ADVICE
         return ADVICE[self.word]
 
 
-def told(findings: Sequence[Finding]) -> Iterator[str]:
+def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
     """Yield lines for people: the problems, and advice once for each category."""
     for _, same in groupby(findings, lambda finding: finding.word):
         *_, last = group = [*same]
@@ -73,14 +69,14 @@ def told(findings: Sequence[Finding]) -> Iterator[str]:
             yield f"  to do: {last.advice}"
 
 
-def findings_of(
+def diagnose_ring(
     report: RingReport, nodes: int | None = None, *, complete: bool = False
 ) -> list[Finding]:
     """Return the problems of a ring. ``complete``: also report copies that are just being made."""
     findings = []
     records, ring_size = report.records, len(report.census.ring())
     if waiting := waiting_jobs(report.nodes, records):
-        job_ids = [*map(short, waiting[:JOBS_SHOWN_MAX])]
+        job_ids = [*map(short_id, waiting[:JOBS_SHOWN_MAX])]
         if (left_out := len(waiting) - JOBS_SHOWN_MAX) > 0:
             job_ids.append(f"and {left_out} more")
         text = f"jobs wait because most nodes with their records are missing: {', '.join(job_ids)}"
@@ -103,8 +99,8 @@ def findings_of(
         incomplete := set(records.short) - set(records.blocked)
     ):  # these get no new ones
         findings.append(Finding("records", "", f"{len(incomplete)} have too few members"))
-    known = [finding for finding in dict.fromkeys(findings) if finding.word in STATUSES]
-    return sorted(known, key=lambda finding: STATUSES[finding.word])
+    known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
+    return sorted(known, key=lambda finding: EXIT_STATUSES[finding.word])
 
 
 def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> list[str]:
@@ -116,7 +112,7 @@ def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> 
     blocked = set(map(names.job_of, records.blocked))
     return [
         line.job_id
-        for line, master in latest_of(lines_of(nodes))
+        for line, master in latest_job_lines(iter_job_lines(nodes))
         if (line.job_id in blocked or line.job_id not in records.jobs)
         and (line.waiting_for or (master and line.job_id in blocked))
         and line.progress.phase not in ENDED

@@ -5,22 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from map_reduce.client.cluster.status import ask_nodes
+from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
-from map_reduce.client.formatting import SHORT, missed, printable
+from map_reduce.client.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
     JobLostError,
 )
-from map_reduce.messages import (
-    ENDED,
-    Figures,
-    JobLine,
-    NodeStatus,
-)
+from map_reduce.messages import ENDED, Figures, JobLine, NodeStatus
 from map_reduce.messages.identifiers import Member
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 CANDIDATES_MAX = 10
 
@@ -58,23 +53,23 @@ class JobInfo:
     waits_for: str = ""
 
 
-def jobs_of(access: Access) -> list[JobInfo]:
+def list_cluster_jobs(access: Session) -> list[JobInfo]:
     """Ask all nodes for their jobs; raises ClusterError if none answers."""
-    nodes, silent = ask_nodes(access)
+    nodes, silent = fetch_node_statuses(access)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
     answering = {str(member) for member in nodes}
-    return best_of(lines_of(nodes), access.cluster.replicas, answering)
+    return merge_job_lines(iter_job_lines(nodes), access.cluster.replicas, answering)
 
 
-def lines_of(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
+def iter_job_lines(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
     """Yield each node's address with each job that it is the master of, or watches."""
     for member, node in nodes.items():
         for line in (*node.jobs, *node.watched):
             yield str(member.address), line
 
 
-def latest_of(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]:
+def latest_job_lines(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]:
     """Return each job's line from its latest master, with that node's address; or else the line of
     the node that knows the latest master, and ""."""
     best: dict[str, tuple[tuple[int, bool], JobLine, str]] = {}
@@ -86,7 +81,7 @@ def latest_of(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]
     return [(line, master) for _, line, master in best.values()]
 
 
-def best_of(
+def merge_job_lines(
     lines: Iterable[tuple[str, JobLine]], replicas: int = 1, answering: Collection[str] = ()
 ) -> list[JobInfo]:
     """Return one entry for each job. ``answering``: the addresses of the nodes that answer."""
@@ -100,9 +95,9 @@ def best_of(
             tuple(map(str, line.waiting_for)),
             _report(line, replicas),
             line.progress.elapsed_s,
-            waits_for=missed(line.waiting_for, answering),
+            waits_for=format_missing_nodes(line.waiting_for, answering),
         )
-        for line, master in latest_of(lines)
+        for line, master in latest_job_lines(lines)
     ]
 
 
@@ -112,7 +107,7 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
     return JobReport.of(line, replicas=replicas)
 
 
-def find_job(access: Access, prefix: str) -> str:
+def find_job(access: Session, prefix: str) -> str:
     """Return the id of the only job whose id starts with ``prefix``. A whole id stays as it is.
 
     Raises:
@@ -120,8 +115,10 @@ def find_job(access: Access, prefix: str) -> str:
         ConfigError: several ids start so; the message names them. Or ``prefix`` is empty.
         ClusterError: no node answers.
     """
-    return whole_id(
-        prefix, lambda _: {job.id: job.name for job in jobs_of(access)}, _unknown_job_error
+    return resolve_job_id(
+        prefix,
+        lambda _: {job.id: job.name for job in list_cluster_jobs(access)},
+        _unknown_job_error,
     )
 
 
@@ -133,7 +130,7 @@ def _unknown_job_error(prefix: str) -> JobLostError:
     )
 
 
-def whole_id(
+def resolve_job_id(
     prefix: str,
     list_names: Callable[[str], Mapping[str, str]],
     unknown: Callable[[str], JobLostError],
@@ -154,7 +151,7 @@ def whole_id(
         return next(iter(jobs))
     if not jobs:
         raise unknown(prefix)
-    lengths = range(SHORT, ID_LENGTH + 1)
+    lengths = range(SHORT_ID_LENGTH, ID_LENGTH + 1)
     length = next(
         length for length in lengths if len({job_id[:length] for job_id in jobs}) == len(jobs)
     )

@@ -16,35 +16,26 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.messages import (
-    ENDED,
-    Busy,
-    CancelJob,
-    Done,
-    GetJob,
-    JobStatus,
-    NoJob,
-    ReleaseJob,
-)
+from map_reduce.messages import ENDED, Busy, CancelJob, Done, GetJob, JobStatus, NoJob, ReleaseJob
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.ring.placement import replica_group
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
-LATER_S, LATER_S_MAX = 0.02, 0.5
+RETRY_S, RETRY_S_MAX = 0.02, 0.5
 """Pause before the next round if all nodes answered that they do not know yet; it grows."""
 
 
 BUSY_S_MAX = 30.0
 
 
-class JobSource:
+class JobPoller:
     """Asks for one job: first the node that answered last, then the nodes at its place on the ring.
 
     Args:
         master: the member that is probably its master.
     """
 
-    def __init__(self, access: Access, job_id: str, master: Member | None) -> None:
+    def __init__(self, access: Session, job_id: str, master: Member | None) -> None:
         self._access = access
         self._job_id = job_id
         self._preferred: Address | None = None if master is None else master.address
@@ -73,14 +64,14 @@ class JobSource:
             ClusterError: some nodes do not answer now, or are still reading the job's record.
         """
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-        pause_s, deadline_s = LATER_S, time.monotonic() + BUSY_S_MAX
+        pause_s, deadline_s = RETRY_S, time.monotonic() + BUSY_S_MAX
         while time.monotonic() < deadline_s:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun)
             status = self._ask_round(message)
             if status is not None:
                 return status
             pause.wait(pause_s)
-            pause_s = min(1.5 * pause_s, LATER_S_MAX)
+            pause_s = min(1.5 * pause_s, RETRY_S_MAX)
         raise Refused(
             f"job {self._job_id}: the nodes that know it are still reading its record; try again "
             "in a few seconds"
@@ -146,11 +137,11 @@ class JobSource:
         if self._preferred is not None and self._preferred_is_master:
             posted = peers.post(self._preferred, message, peers.timeout_s)
             if posted is not None:
-                self._access.read_later(posted, partial(self.tell, message))
+                self._access.read_later(posted, partial(self.send, message))
                 return
-        self.tell(message)
+        self.send(message)
 
-    def tell(self, message: CancelJob | ReleaseJob) -> bool:
+    def send(self, message: CancelJob | ReleaseJob) -> bool:
         """Send the message to a node that knows the job; False if no node does.
 
         Raises:

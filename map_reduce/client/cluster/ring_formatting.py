@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from map_reduce.client.cluster.findings import Finding, told
+from map_reduce.client.cluster.findings import Finding, format_findings
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import column_of
-from map_reduce.messages import (
-    Place,
-)
+from map_reduce.client.formatting import address_column_width
+from map_reduce.messages import Place
 from map_reduce.messages.identifiers import Member
 
 FLAWS_SHOWN_MAX = 20
 
 
-def report_fields(report: RingReport) -> dict[str, Any]:
+def ring_report_fields(report: RingReport) -> dict[str, Any]:
     """Return the fields that ``map-reduce ring --json`` prints."""
     return {
         "cluster_id": report.cluster_id,
@@ -59,7 +57,7 @@ def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
     }
 
 
-def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
+def format_ring_report(report: RingReport, findings: Sequence[Finding] = ()) -> str:
     """Return a table and the problems. Members are numbered in ring order, and silent nodes as x1,
     x2 and so on; the lists of successors use these numbers."""
     numbers = {place.member: str(n) for n, place in enumerate(report.census.places, 1)}
@@ -67,7 +65,7 @@ def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
     state = "whole" if report.whole else "NOT WHOLE"
     size = len(report.census.ring())
     lines = [f"cluster {report.cluster_id}: a ring of {size}, {state}", ""]
-    width = column_of(numbers)
+    width = address_column_width(numbers)
     lines.append(
         f"{'':>4} {'address':<{width}}{'id':<10}{'arc':>6}{'keys':>8}{'short':>7}"
         f"{'held':>8}{'MB':>9}  {'pred':<5}successors"
@@ -84,7 +82,7 @@ def report_text(report: RingReport, findings: Sequence[Finding] = ()) -> str:
     ]
     if report.whole and not findings:
         lines.append("the ring is ideal")
-    return "\n".join([*lines, *told(findings)])
+    return "\n".join([*lines, *format_findings(findings)])
 
 
 def _format_row(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:

@@ -10,25 +10,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.blocks.health import ArcHealth, Health, health
+from map_reduce.blocks.health import ArcHealth, BlocksHealth, count_block_copies
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.errors import ClusterError
-from map_reduce.messages import (
-    GetNode,
-    NodeStatus,
-)
+from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.records.health import RecordsHealth, records_health
 from map_reduce.ring.census import Census, census
 from map_reduce.ring.invariants import (
+    compare_with_ideal,
     disordered_lists,
-    flaws,
     not_one_ring,
     principals,
     without_live_successor,
 )
 from map_reduce.server.discovery import find_cluster
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.transport.peers import perform
 
 
@@ -49,7 +46,7 @@ class RingReport:
     replicas: int
     census: Census
     nodes: dict[Member, NodeStatus]
-    health: Health
+    health: BlocksHealth
     records: RecordsHealth
     wrong: tuple[str, ...]
     flaws: tuple[str, ...]
@@ -80,15 +77,15 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
     """
     with open_cluster(address, certs) as access:
         discovered = find_cluster(address)
-        return report_of_ring(access, discovered.addresses if discovered is not None else ())
+        return collect_ring_report(access, discovered.addresses if discovered is not None else ())
 
 
-def report_of_ring(access: Access, start: Sequence[Address]) -> RingReport:
+def collect_ring_report(access: Session, start: Sequence[Address]) -> RingReport:
     """Return the report of the ring that ``access`` belongs to, beginning with ``start``.
 
     If a node of another cluster listens at an old address of ours, it counts as silent.
     """
-    peers = access.peers.of_cluster(access.cluster_id)
+    peers = access.peers.for_cluster(access.cluster_id)
     ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
@@ -107,14 +104,14 @@ def report_of_ring(access: Access, start: Sequence[Address]) -> RingReport:
         for member in ring_census.cut_off()
     ]
     not_ideal += [] if ring else ["no node is a member of the ring"]
-    not_ideal += flaws(ring, access.cluster.successors) + problems
+    not_ideal += compare_with_ideal(ring, access.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
     return RingReport(
         access.cluster_id,
         access.cluster.replicas,
         ring_census,
         nodes,
-        perform(health(serving, replicas=access.cluster.replicas), peers.ask),
+        perform(count_block_copies(serving, replicas=access.cluster.replicas), peers.ask),
         perform(records_health(serving, access.cluster.replicas), peers.ask),
         tuple(wrong),
         tuple(not_ideal),

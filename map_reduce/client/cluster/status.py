@@ -9,12 +9,9 @@ from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.errors import (
     ClusterError,
 )
-from map_reduce.messages import (
-    GetNode,
-    NodeStatus,
-)
+from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Member
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 
 class ClusterStatus(NamedTuple):
@@ -26,11 +23,11 @@ class ClusterStatus(NamedTuple):
 def cluster_status(address: str | None, certs: str | Path | None = None) -> ClusterStatus:
     """Ask each node for its status. Raises NoNodeError, ClusterError."""
     with open_cluster(address, certs) as access:
-        nodes, silent = ask_nodes(access)
+        nodes, silent = fetch_node_statuses(access)
         return ClusterStatus(access.cluster_id, tuple(nodes.values()), tuple(silent))
 
 
-def ask_nodes(access: Access) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
+def fetch_node_statuses(access: Session) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
     """Return the status of each node, and of those that do not answer, the reason."""
     nodes: dict[Member, NodeStatus] = {}
     silent: dict[Member, str] = {}

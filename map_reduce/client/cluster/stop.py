@@ -13,18 +13,10 @@ from map_reduce.errors import (
     Refused,
     Unreachable,
 )
-from map_reduce.messages import (
-    Done,
-    GetNode,
-    Message,
-    NodeStatus,
-    Ping,
-    Pong,
-    StopNode,
-)
+from map_reduce.messages import Done, GetNode, Message, NodeStatus, Ping, Pong, StopNode
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.discovery import remove_cluster_file
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.util.user_folders import cluster_file_path
 
 STOP_S_MAX = 30.0
@@ -49,11 +41,11 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
             # A silent node has already gone, or cannot be told.
             with contextlib.suppress(Unreachable):
                 status = access.peers.request(member.address, GetNode(), NodeStatus)
-                tell_as_node(access, member, StopNode(), "stop")
+                send_admin_request(access, member, StopNode(), "stop")
                 nodes.append(status)
         waiting = list(nodes)
         deadline_s = time.monotonic() + STOP_S_MAX
-        while waiting := [node for node in waiting if _is_there(access, node)]:
+        while waiting := [node for node in waiting if _is_running(access, node)]:
             if time.monotonic() > deadline_s:
                 names = ", ".join(str(node.member) for node in waiting)
                 raise ClusterError(
@@ -64,7 +56,7 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
         return f"stopped {len(nodes)} node{'s' if len(nodes) != 1 else ''}"
 
 
-def tell_as_node(access: Access, member: Member, message: Message, command: str) -> None:
+def send_admin_request(access: Session, member: Member, message: Message, command: str) -> None:
     """Send a message of a ``command`` that only nodes can send. Raises ClusterError."""
     try:
         access.peers.request(member.address, message, Done)
@@ -75,7 +67,7 @@ def tell_as_node(access: Access, member: Member, message: Message, command: str)
         ) from error
 
 
-def _is_there(access: Access, node: NodeStatus) -> bool:
+def _is_running(access: Session, node: NodeStatus) -> bool:
     """Whether the node's process still runs: checked directly on this machine, else by asking
     it."""
     if node.member.address.is_loopback:

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 KEY_BYTES = 32
 
 
-KEPT_MAX = 200
+KEYS_MAX = 200
 """How many unused links, and how many sessions, are kept. The longest unused are dropped first."""
 
 
@@ -36,7 +36,7 @@ class Headers(Protocol):
     def get(self, name: str, /) -> str | None: ...
 
 
-class Doors:
+class SessionStore:
     """The valid links and sessions. Safe to use from many threads.
 
     Args:
@@ -71,7 +71,7 @@ class Doors:
         key = secrets.token_urlsafe(KEY_BYTES)
         with self._lock:
             keys[_digest(key)] = None
-            if len(keys) > KEPT_MAX:
+            if len(keys) > KEYS_MAX:
                 keys.popitem(last=False)
         return key
 

@@ -30,7 +30,7 @@ FRESH_S = 1.0
 SHARE_MAX = 0.02
 
 
-HELD_S_MAX = 5.0
+CACHED_S_MAX = 5.0
 
 
 QUESTIONS_MAX = 200
@@ -45,7 +45,7 @@ WAIT_S_MAX = 30.0
 """How long to wait for the first answer to a question that another page has asked."""
 
 
-class Shown(Protocol):
+class DataSource(Protocol):
     """The source of the page's data. Safe to use from many threads."""
 
     def answer(self, question: str) -> Any:
@@ -60,7 +60,7 @@ class Shown(Protocol):
         """
 
 
-class Told(NamedTuple):
+class CachedResponse(NamedTuple):
     """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
 
     packed: bytes
@@ -72,14 +72,14 @@ class Told(NamedTuple):
 class _CacheEntry:
     def __init__(self) -> None:
         self.refresh_lock = threading.Lock()
-        self.response: Told | None = None
+        self.response: CachedResponse | None = None
         self.values: Any = None  # the last ones without a problem
         self.expires_s = 0.0
         self.requested_s = -OPEN_S
         self.final_sent = threading.Event()
 
 
-class SharedAnswers:
+class ResponseCache:
     """The latest response to each question. Safe to use from many threads.
 
     Args:
@@ -89,7 +89,7 @@ class SharedAnswers:
 
     def __init__(
         self,
-        source: Shown,
+        source: DataSource,
         now_s: Callable[[], float] = time.monotonic,
         cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
@@ -100,7 +100,7 @@ class SharedAnswers:
         self._entries: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._is_closing = False
 
-    def get(self, question: str) -> Told:
+    def get(self, question: str) -> CachedResponse:
         """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values.
 
         Raises:
@@ -124,7 +124,7 @@ class SharedAnswers:
             None, "the cluster has not answered yet; this page asks again", False
         )
 
-    def mark_sent(self, question: str, response: Told) -> None:
+    def mark_sent(self, question: str, response: CachedResponse) -> None:
         """Note that a page has received this response."""
         with self._lock:
             entry = self._entries.get(question)
@@ -165,11 +165,11 @@ class SharedAnswers:
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
         entry.response = _encode_response(entry.values, problem, gone)._replace(is_final=is_final)
         rest_s = (self._cpu_s() - before_s) / SHARE_MAX
-        entry.expires_s = self._now_s() + min(HELD_S_MAX, max(FRESH_S, rest_s))
+        entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, rest_s))
 
 
-def _encode_response(values: Any, problem: str, gone: bool) -> Told:
+def _encode_response(values: Any, problem: str, gone: bool) -> CachedResponse:
     """Encode an answer. ``gone``: repeating the question would be useless."""
     text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
     data = text.encode("ascii")
-    return Told(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])
+    return CachedResponse(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])

@@ -7,33 +7,28 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.dashboard.cache import Shown
-from map_reduce.client.dashboard.sources import ON_TERMINAL, Past, with_past
-from map_reduce.client.dashboard.views import job_of, line_of
-from map_reduce.client.history.records import as_past
-from map_reduce.client.history.sources import (
-    remembered,
-    scripts_memory,
-)
-from map_reduce.client.task_output import Unrepeated, task_of
+from map_reduce.client.dashboard.cache import DataSource
+from map_reduce.client.dashboard.sources import ON_TERMINAL, PastJobsCache, merge_with_past
+from map_reduce.client.dashboard.views import job_entry, job_page_view
+from map_reduce.client.history.records import status_to_past_job
+from map_reduce.client.history.sources import find_past_job, open_script_history
+from map_reduce.client.task_output import DuplicateLineFilter, task_label
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError
-from map_reduce.messages import (
-    ENDED,
-)
-from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, look
+from map_reduce.messages import ENDED
+from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, read_status_files
 from map_reduce.util.user_folders import scripts_folder
 
 SEEN_MAX = 200
 """Jobs that are remembered after their script has ended."""
 
 
-class ScriptsShown:
+class ScriptSource:
     """A ``DataSource`` for jobs inside scripts. Other questions go to the cluster, if any."""
 
-    def __init__(self, cluster: Shown | None) -> None:
+    def __init__(self, cluster: DataSource | None) -> None:
         self._cluster = cluster
         self._lock = threading.Lock()
-        self._past = Past(scripts_memory())
+        self._past = PastJobsCache(open_script_history())
         self._jobs: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
         self._printed: dict[str, JobPrints] = {}
 
@@ -60,11 +55,11 @@ class ScriptsShown:
         if self._cluster is not None:
             view = self._cluster.answer("jobs")
         jobs = [
-            {**line_of(line, ""), "program": _script_name(script)}
+            {**job_entry(line, ""), "program": _script_name(script)}
             for script in scripts
             for line in script.node.jobs
         ]
-        jobs = with_past(jobs, self._past.lines())
+        jobs = merge_with_past(jobs, self._past.lines())
         jobs = sorted([*jobs, *view["jobs"]], key=lambda job: job["state"] in ENDED)
         return {**view, "jobs": jobs, "scripts": len(scripts)}
 
@@ -75,16 +70,18 @@ class ScriptsShown:
             script, job = self._jobs.get(job_id, (None, None))
         command = "" if script is None else script.command
         where = "a script on this machine" if script is None else _script_name(script)
-        past = remembered(self._past.source, job_id)
+        past = find_past_job(self._past.source, job_id)
         if past is not None:
             past = msgspec.structs.replace(past, command=command or past.command)
             timeline = past.timeline
             if job and job.tasks and job.status.progress.phase in ENDED:
                 timeline = job.tasks.timeline  # has more details
-            return {**job_of(past, None, replicas=1, timeline=timeline), "where": where}
+            return {**job_page_view(past, None, replicas=1, timeline=timeline), "where": where}
         if job is None:
             return None
-        view = job_of(as_past(job.status, command), job.tasks, replicas=1, status=job.status)
+        view = job_page_view(
+            status_to_past_job(job.status, command), job.tasks, replicas=1, status=job.status
+        )
         return {**view, "where": where}
 
     def _prints(self, job_id: str) -> dict[str, Any] | None:
@@ -94,11 +91,11 @@ class ScriptsShown:
         with self._lock:
             prints, is_known = self._printed.get(job_id), job_id in self._jobs
         if prints is None:
-            is_known = is_known or remembered(self._past.source, job_id) is not None
+            is_known = is_known or find_past_job(self._past.source, job_id) is not None
             return {"lines": [], "before": 0} if is_known else None
-        lines = Unrepeated().of(job_id, prints.lines)
+        lines = DuplicateLineFilter().of(job_id, prints.lines)
         return {
-            "lines": [(task_of(line), "", line.text) for line in lines],
+            "lines": [(task_label(line), "", line.text) for line in lines],
             "before": prints.before,
             "rest": ON_TERMINAL,
         }
@@ -106,7 +103,7 @@ class ScriptsShown:
     def _scan(self) -> list[ScriptJobs]:
         """Return the running scripts. Jobs of ended scripts stay as they were last seen."""
         try:
-            scripts = list(look(scripts_folder()))
+            scripts = list(read_status_files(scripts_folder()))
         except OSError as error:
             raise ConfigError(f"the job data of scripts cannot be read: {error}") from error
         with self._lock:

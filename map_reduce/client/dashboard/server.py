@@ -23,8 +23,8 @@ from http.server import BaseHTTPRequestHandler
 from importlib import resources
 from typing import Any, NamedTuple
 
-from map_reduce.client.dashboard.auth import Doors, host_name
-from map_reduce.client.dashboard.cache import WAIT_S_MAX, SharedAnswers, Shown
+from map_reduce.client.dashboard.auth import SessionStore, host_name
+from map_reduce.client.dashboard.cache import WAIT_S_MAX, DataSource, ResponseCache
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
@@ -37,14 +37,14 @@ REQUESTS_MAX = 200
 """Open connections at a time. If a page's request is ended, the page asks again."""
 
 
-PATIENCE_S = 10.0
+SOCKET_TIMEOUT_S = 10.0
 
 
-REQUEST_S_MAX = WAIT_S_MAX + 2 * PATIENCE_S
+REQUEST_S_MAX = WAIT_S_MAX + 2 * SOCKET_TIMEOUT_S
 """The time limit for a request to arrive, to be answered, and for its answer to be read."""
 
 
-STAYS_S = 30.0
+KEEP_ALIVE_S = 30.0
 """How long a page can reuse a connection, which makes requests three times as fast. It is less than
 REQUEST_S_MAX."""
 
@@ -52,7 +52,7 @@ REQUEST_S_MAX."""
 BODY_BYTES_MAX = 1000
 
 
-SENT_TOGETHER_BYTES = 1 << 17
+WRITE_BUFFER_BYTES = 1 << 17
 """Answers up to this size are sent in one piece with their headers, which is faster."""
 
 
@@ -60,7 +60,7 @@ SESSION_HEADER = "X-Map-Reduce-Session"
 """A custom header: other sites cannot make a browser send it."""
 
 
-KINDS = {
+CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -81,7 +81,7 @@ HEADERS = {
 }
 
 
-class PageServer:
+class DashboardServer:
     """Serves the page until it is closed.
 
     Args:
@@ -93,13 +93,15 @@ class PageServer:
         ConfigError: the port is taken.
     """
 
-    def __init__(self, source: Shown, *, port: int = 0, reached_by: Sequence[str] = ()) -> None:
+    def __init__(
+        self, source: DataSource, *, port: int = 0, reached_by: Sequence[str] = ()
+    ) -> None:
         outside = [name for name in reached_by if "://" in name]
         self._outside = f"{outside[0].rstrip('/')}/" if outside else ""
         hosts = [name.partition("://")[2].partition("/")[0] for name in outside]
         names = [name for name in reached_by if name not in outside]
-        self._sessions = Doors(filter(None, [*map(host_name, hosts), *names]))
-        self._cache = SharedAnswers(source)
+        self._sessions = SessionStore(filter(None, [*map(host_name, hosts), *names]))
+        self._cache = ResponseCache(source)
         self._server = WebServer(
             "the dashboard",
             HOST,
@@ -134,21 +136,27 @@ def _files() -> dict[str, _PageFile]:
     files = {}
     for file in resources.files("map_reduce.client.dashboard").joinpath("page").iterdir():
         ending = file.name.rpartition(".")[2]
-        if ending in KINDS:
-            files[file.name] = _PageFile(KINDS[ending], gzip.compress(file.read_bytes(), mtime=0))
+        if ending in CONTENT_TYPES:
+            files[file.name] = _PageFile(
+                CONTENT_TYPES[ending], gzip.compress(file.read_bytes(), mtime=0)
+            )
     files[""] = files["index.html"]
     return files
 
 
 class _Handler(BaseHTTPRequestHandler):
-    timeout = PATIENCE_S
+    timeout = SOCKET_TIMEOUT_S
     protocol_version = "HTTP/1.1"  # keeps connections open between requests
-    wbufsize = SENT_TOGETHER_BYTES
+    wbufsize = WRITE_BUFFER_BYTES
     server_version = "map-reduce"
     sys_version = ""
 
     def __init__(
-        self, files: dict[str, _PageFile], sessions: Doors, cache: SharedAnswers, *details: Any
+        self,
+        files: dict[str, _PageFile],
+        sessions: SessionStore,
+        cache: ResponseCache,
+        *details: Any,
     ) -> None:
         self._files = files
         self._sessions = sessions
@@ -158,7 +166,7 @@ class _Handler(BaseHTTPRequestHandler):
     def setup(self) -> None:
         """The base class calls this for each connection."""
         super().setup()
-        self._keep_alive_until_s = time.monotonic() + STAYS_S
+        self._keep_alive_until_s = time.monotonic() + KEEP_ALIVE_S
 
     def do_GET(self) -> None:
         """Send a file of the page, or an answer: ``/answers/QUESTION``."""

@@ -14,19 +14,21 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.dashboard.script_source import ScriptsShown
-from map_reduce.client.dashboard.server import PageServer
-from map_reduce.client.dashboard.sources import ClusterShown
+from map_reduce.client.dashboard.script_source import ScriptSource
+from map_reduce.client.dashboard.server import DashboardServer
+from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.errors import NoNodeError
-from map_reduce.server.status_file import command_here
-from map_reduce.session.cluster import Access
+from map_reduce.server.status_file import current_command
+from map_reduce.session.cluster import Session
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, state_folder
 
-LAST_WORDS_S_MAX = 2.5
+DRAIN_S_MAX = 2.5
 """How long an ending program waits for open pages to fetch the end of its jobs."""
 
 
-def page_of(access: Access, started: Collection[Any] = (), port: int = 0) -> PageServer:
+def start_dashboard(
+    access: Session, started: Collection[Any] = (), port: int = 0
+) -> DashboardServer:
     """Serve the page for a cluster that this program uses, until ``access`` is closed.
 
     Args:
@@ -37,11 +39,11 @@ def page_of(access: Access, started: Collection[Any] = (), port: int = 0) -> Pag
     """
 
     def command_of(job_id: str) -> str:
-        return command_here() if any(job.id == job_id for job in list(started)) else ""
+        return current_command() if any(job.id == job_id for job in list(started)) else ""
 
     where = "inside this program" if access.is_embedded else f"cluster {access.cluster_id[:8]}"
-    server = PageServer(ClusterShown(access, where, command_of), port=port)
-    access.close_first(partial(server.close, LAST_WORDS_S_MAX))
+    server = DashboardServer(ClusterSource(access, where, command_of), port=port)
+    access.close_first(partial(server.close, DRAIN_S_MAX))
     return server
 
 
@@ -64,13 +66,13 @@ def serve(
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
             cleanup.callback(access.close)
-            cluster = ClusterShown(access, f"cluster {access.cluster_id[:8]}")
-        server = PageServer(ScriptsShown(cluster), port=port, reached_by=host_names)
+            cluster = ClusterSource(access, f"cluster {access.cluster_id[:8]}")
+        server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
         print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
         sys.stdout.flush()
         if browser and has_screen():
-            cleanup.enter_context(opened(server.link()))
+            cleanup.enter_context(open_in_browser(server.link()))
         threading.Event().wait()
     return 0
 
@@ -84,7 +86,7 @@ def has_screen() -> bool:
 
 
 @contextlib.contextmanager
-def opened(link: str) -> Iterator[None]:
+def open_in_browser(link: str) -> Iterator[None]:
     """Open the link in the user's browser.
 
     The link is passed in a file that only this user can read. All users of a machine can read a

@@ -15,18 +15,24 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.jobs import latest_of, lines_of
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.cluster.ring_report import report_of_ring
-from map_reduce.client.dashboard.views import job_of, large_ring_of, line_of, line_of_past, ring_of
-from map_reduce.client.formatting import missed
+from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
+from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.ring_report import collect_ring_report
+from map_reduce.client.dashboard.views import (
+    job_entry,
+    job_page_view,
+    large_ring_view,
+    past_job_entry,
+    ring_view,
+)
+from map_reduce.client.formatting import format_missing_nodes
 from map_reduce.client.history.logs import JobLog, LogLine
-from map_reduce.client.history.records import as_past
+from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import (
-    ClusterMemory,
-    Memory,
-    past_lines,
-    remembered,
+    ClusterHistory,
+    HistorySource,
+    find_past_job,
+    list_past_lines,
 )
 from map_reduce.errors import ClusterError, JobLostError
 from map_reduce.messages import (
@@ -44,7 +50,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 ASKED_MAX = 100
 
@@ -53,7 +59,7 @@ ROUND_S_MAX = 2.0
 """Silent nodes take time; a round ends after this, so that the others need not wait for them."""
 
 
-RENEW_S = 1.5
+REFRESH_S = 1.5
 """Time between two rounds. Pages ask every two seconds."""
 
 
@@ -87,7 +93,7 @@ PAST_S = 5.0
 SOURCES_MAX = 200
 
 
-ADD_UP_S_MAX, LIST_S_MAX = 20.0, 5.0
+TOTALS_S_MAX, LIST_S_MAX = 20.0, 5.0
 
 
 MASTER_SHARE_MAX = 0.005
@@ -95,10 +101,10 @@ MASTER_SHARE_MAX = 0.005
 Each of the two is requested so rarely that it takes at most this share of the master's time."""
 
 
-class Survey:
+class NodeStatusCache:
     """The latest status of each node of a ring. Safe to use from many threads."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Session) -> None:
         self._access = access
         self._lock = threading.Lock()
         self.members: tuple[Member, ...] = ()
@@ -116,7 +122,7 @@ class Survey:
         with self._lock:
             if len(self.members) > SMALL_RING and time.monotonic() < self._refresh_s:
                 return  # a small ring is always asked: this can be the last answer to a page
-            self.members = members = self._access.members_lately()
+            self.members = members = self._access.recent_members()
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
                     del known[member]
@@ -132,17 +138,17 @@ class Survey:
                     self.nodes[member] = node
                     self.silent.pop(member, None)
                 self._asked_s[member] = time.monotonic()
-            self._refresh_s = time.monotonic() + RENEW_S
+            self._refresh_s = time.monotonic() + REFRESH_S
 
     def _priority(self, member: Member) -> tuple[float, Address]:
         """Sort by age, then by address, so that the first rounds ask nodes all over the ring."""
         return self._asked_s.get(member, 0.0), member.address
 
 
-class Past:
+class PastJobsCache:
     """The latest ended jobs, fetched at intervals. Safe to use from many threads."""
 
-    def __init__(self, source: Memory) -> None:
+    def __init__(self, source: HistorySource) -> None:
         self.source = source
         self._lock = threading.Lock()
         self._lines: list[PastJobLine] = []
@@ -152,20 +158,20 @@ class Past:
         """Return the list. Raises ClusterError."""
         with self._lock:
             if time.monotonic() >= self._until_s:
-                self._lines = past_lines(self.source, JOBS_SHOWN_MAX)
+                self._lines = list_past_lines(self.source, JOBS_SHOWN_MAX)
                 self._until_s = time.monotonic() + PAST_S
             return self._lines
 
     def other_runs(self, job: dict[str, Any]) -> list[dict[str, Any]]:
         """Return other jobs with the same name, for comparison."""
         return [
-            line_of_past(line)
+            past_job_entry(line)
             for line in self.lines()
             if line.name == job["name"] and line.job_id != job["id"]
         ][:RUNS_MAX]
 
 
-class ClusterShown:
+class ClusterSource:
     """Answers the page's questions about a cluster. It is a ``DataSource``.
 
     Args:
@@ -175,16 +181,16 @@ class ClusterShown:
     """
 
     def __init__(
-        self, access: Access, where: str, command_of: Callable[[str], str] = lambda _: ""
+        self, access: Session, where: str, command_of: Callable[[str], str] = lambda _: ""
     ) -> None:
         self._access = access
         self._where = where
         self._command_of = command_of
-        self._survey = Survey(access)
-        self._past = Past(ClusterMemory(access))
+        self._survey = NodeStatusCache(access)
+        self._past = PastJobsCache(ClusterHistory(access))
         self._lock = threading.Lock()
-        self._jobs: OrderedDict[str, WatchedJob] = OrderedDict()
-        self._prints: OrderedDict[str, WatchedPrints] = OrderedDict()
+        self._jobs: OrderedDict[str, JobViewCache] = OrderedDict()
+        self._prints: OrderedDict[str, LogTail] = OrderedDict()
 
     def answer(self, question: str) -> Any:
         """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
@@ -205,8 +211,11 @@ class ClusterShown:
     def _all_jobs(self) -> dict[str, Any]:
         survey = self._survey
         survey.refresh()
-        jobs = [line_of(line, master) for line, master in latest_of(lines_of(survey.nodes))]
-        jobs = with_past(jobs, self._past.lines())
+        jobs = [
+            job_entry(line, master)
+            for line, master in latest_job_lines(iter_job_lines(survey.nodes))
+        ]
+        jobs = merge_with_past(jobs, self._past.lines())
         return {
             "nodes": len(survey.members),
             "silent": len(survey.silent),
@@ -217,36 +226,38 @@ class ClusterShown:
         }
 
     def _ring(self) -> dict[str, Any]:
-        members = self._access.members_lately()
+        members = self._access.recent_members()
         if len(members) <= SMALL_RING:
-            return ring_of(report_of_ring(self._access, [member.address for member in members]))
+            return ring_view(
+                collect_ring_report(self._access, [member.address for member in members])
+            )
         survey = self._survey
         survey.refresh()
         replicas = self._access.cluster.replicas
-        return large_ring_of(survey.members, survey.nodes, survey.silent, replicas)
+        return large_ring_view(survey.members, survey.nodes, survey.silent, replicas)
 
-    def _watch_job(self, job_id: str) -> WatchedJob:
+    def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:
             if job_id not in self._jobs:
                 command = self._command_of(job_id)
-                self._jobs[job_id] = WatchedJob(self._access, self._past.source, job_id, command)
+                self._jobs[job_id] = JobViewCache(self._access, self._past.source, job_id, command)
                 if len(self._jobs) > SOURCES_MAX:
                     self._jobs.popitem(last=False)
             return self._jobs[job_id]
 
-    def _watch_prints(self, job_id: str) -> WatchedPrints:
+    def _watch_prints(self, job_id: str) -> LogTail:
         with self._lock:
             if job_id not in self._prints:
-                self._prints[job_id] = WatchedPrints(self._access, job_id)
+                self._prints[job_id] = LogTail(self._access, job_id)
                 if len(self._prints) > PRINTS_MAX:
                     self._prints.popitem(last=False)
             return self._prints[job_id]
 
 
-class WatchedPrints:
+class LogTail:
     """The latest lines that a job's tasks have printed. For one thread at a time."""
 
-    def __init__(self, access: Access, job_id: str) -> None:
+    def __init__(self, access: Session, job_id: str) -> None:
         self._log = JobLog(access, job_id)
         self._rest = ON_TERMINAL if access.is_embedded else f"map-reduce logs {job_id[:12]}"
         self._lines: list[LogLine] = []
@@ -266,7 +277,7 @@ class WatchedPrints:
         }
 
 
-def with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
+def merge_with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
     """Return the jobs of the cluster, running ones first, then jobs that are only remembered."""
     ended = {line.job_id: line for line in past}
     merged = []
@@ -274,22 +285,22 @@ def with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[
         line = ended.pop(job["id"], None)
         # A node that is not the job's master may not know yet that it has ended.
         merged.append(
-            job if line is None else {**job, **line_of_past(line), "master": job["master"]}
+            job if line is None else {**job, **past_job_entry(line), "master": job["master"]}
         )
-    merged += map(line_of_past, ended.values())
+    merged += map(past_job_entry, ended.values())
     return sorted(merged, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
 
 
-class WatchedJob:
+class JobViewCache:
     """A job whose page is open. For one thread at a time."""
 
-    def __init__(self, access: Access, source: Memory, job_id: str, command: str) -> None:
+    def __init__(self, access: Session, source: HistorySource, job_id: str, command: str) -> None:
         self._access = access
         self._history = source
         self._job_id = job_id
         self._command = command
         self._replicas = access.cluster.replicas
-        self._poller = JobSource(access, job_id, None)
+        self._poller = JobPoller(access, job_id, None)
         self._tally, self._figures = Tally(), Figures()
         self._next_totals_s = 0.0  # when to ask for the sums again
         self._next_tasks_s = 0.0  # when to ask for the tasks again
@@ -311,15 +322,15 @@ class WatchedJob:
         if has_ended or status.figures.attempts:  # only the master adds them up
             self._tally, self._figures = status.tally, status.figures
         if wants_totals:
-            self._next_totals_s = _next_request_s(start_s, ADD_UP_S_MAX)
+            self._next_totals_s = _next_request_s(start_s, TOTALS_S_MAX)
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
         tasks = self._tasks(status)
         self._timeline = self._timeline if tasks is None else tasks.timeline
-        job = as_past(status, self._command)
-        job_view = job_of(job, tasks, replicas=self._replicas, status=status)
+        job = status_to_past_job(status, self._command)
+        job_view = job_page_view(job, tasks, replicas=self._replicas, status=status)
         if status.waiting_for:
             members = [str(member) for member in self._access.last_members]
-            job_view["waiting_for"] = [missed(status.waiting_for, members)]
+            job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]
         if has_ended and job_view["timeline"] is not None:
             self._ended = job_view
         return job_view
@@ -327,12 +338,12 @@ class WatchedJob:
     def _view_from_history(self) -> dict[str, Any]:
         """Return what is remembered of the job, with its whole timeline if it was seen. Raises
         JobLostError."""
-        past = remembered(self._history, self._job_id)
+        past = find_past_job(self._history, self._job_id)
         if past is None:
             raise JobLostError("no node knows this job any more")
         past = msgspec.structs.replace(past, command=self._command or past.command)
         timeline = self._timeline or past.timeline
-        self._ended = job_of(past, None, replicas=self._replicas, timeline=timeline)
+        self._ended = job_page_view(past, None, replicas=self._replicas, timeline=timeline)
         return self._ended
 
     def _tasks(self, status: JobStatus) -> JobTasks | None:

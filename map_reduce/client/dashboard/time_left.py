@@ -4,23 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from map_reduce.messages import (
-    PaceMark,
-    Progress,
-)
+from map_reduce.messages import PaceMark, Progress
 
-TOLD_AFTER_S = 1.0
+ELAPSED_S_MIN = 1.0
 
 
-TOLD_FROM = 0.03
+DONE_SHARE_MIN = 0.03
 """The share of a phase that must be done before the rest is estimated."""
 
 
-LATELY = 0.3
+RECENT_SHARE = 0.3
 """The last part of the job's time, whose pace counts as the present pace."""
 
 
-UNEVEN = 1.4
+REDUCE_UNCERTAINTY = 1.4
 """Reduce tasks are few, and the last one decides: factor by which the time can differ."""
 
 
@@ -52,10 +49,10 @@ def time_left(
     if progress.phase == "reduce":
         mapped = [mark.at_ms / 1000 for mark in marks if mark.tasks < progress.map_tasks_total]
         elapsed_s = now_s - (mapped[-1] if mapped else 0.0)
-        if elapsed_s < TOLD_AFTER_S or reduced < TOLD_FROM:
+        if elapsed_s < ELAPSED_S_MIN or reduced < DONE_SHARE_MIN:
             return None
         left_s = elapsed_s * (1 - reduced) / reduced
-        return left_s / UNEVEN, left_s * UNEVEN
+        return left_s / REDUCE_UNCERTAINTY, left_s * REDUCE_UNCERTAINTY
     return None
 
 
@@ -63,10 +60,10 @@ def _estimate_phase(
     points: Sequence[tuple[float, int]], elapsed_s: float, done: int, total: int
 ) -> tuple[float, float] | None:
     done_here = done - (points[0][1] if points else 0)  # without the work of earlier masters
-    if elapsed_s < TOLD_AFTER_S or not total or done < TOLD_FROM * total or done_here <= 0:
+    if elapsed_s < ELAPSED_S_MIN or not total or done < DONE_SHARE_MIN * total or done_here <= 0:
         return None
     spans = [elapsed_s * (total - done) / done_here]
-    before = [point for point in points if point[0] <= (1 - LATELY) * elapsed_s]
+    before = [point for point in points if point[0] <= (1 - RECENT_SHARE) * elapsed_s]
     if before and (done_recently := done - before[-1][1]) > 0:
         spans.append((elapsed_s - before[-1][0]) * (total - done) / done_recently)
     return max(0.0, min(spans)), max(0.0, max(spans))

@@ -13,8 +13,8 @@ import msgspec
 
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.dashboard.time_left import time_left
-from map_reduce.client.explain import measured
-from map_reduce.client.history.records import report_of
+from map_reduce.client.explain import explain_measured
+from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress
 from map_reduce.messages import (
     Failure,
@@ -29,7 +29,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import RING_SIZE, Member, distance
 
-Plain = dict[str, Any]
+JsonObject = dict[str, Any]
 
 
 _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
@@ -60,12 +60,12 @@ ADVICE: Mapping[str, str] = {
 """What to do next, by the class of the error, if its message does not say."""
 
 
-def failure_of(failure: Failure) -> Plain:
+def failure_view(failure: Failure) -> JsonObject:
     """Return the parts of its message, as ``execution/failures.py`` writes them. All other lines
     become ``notes``."""
     what: list[str] = []
     where = on = ""
-    frames: list[Plain] = []
+    frames: list[JsonObject] = []
     notes: list[str] = []
     tries: list[str] = []
     for line in failure.message.splitlines():
@@ -98,14 +98,14 @@ def failure_of(failure: Failure) -> Plain:
     }
 
 
-def job_of(
+def job_page_view(
     job: PastJob,
     tasks: JobTasks | None,
     *,
     replicas: int,
     status: JobStatus | None = None,
     timeline: Timeline | None = None,
-) -> Plain:
+) -> JsonObject:
     """Return everything that a job's page shows.
 
     Args:
@@ -135,15 +135,15 @@ def job_of(
             "total": job.skipped,
             "first": [(bad.where, bad.record, bad.error) for bad in job.tally.skipped],
         },
-        "failure": None if job.failure is None else failure_of(job.failure),
-        "report": msgspec.to_builtins(report_of(job, replicas)),
-        "explanation": measured(figures, progress.phase, combines=None).as_dict(),
-        "timeline": None if current_timeline is None else timeline_of(current_timeline),
+        "failure": None if job.failure is None else failure_view(job.failure),
+        "report": msgspec.to_builtins(build_job_report(job, replicas)),
+        "explanation": explain_measured(figures, progress.phase, combines=None).as_dict(),
+        "timeline": None if current_timeline is None else timeline_view(current_timeline),
         "tasks": None if tasks is None else _tasks_view(tasks),
     }
 
 
-def _progress_view(progress: Progress) -> Plain:
+def _progress_view(progress: Progress) -> JsonObject:
     snapshot = JobProgress.of(progress)
     return {
         **snapshot._asdict(),
@@ -153,7 +153,7 @@ def _progress_view(progress: Progress) -> Plain:
     }
 
 
-def timeline_of(timeline: Timeline) -> Plain:
+def timeline_view(timeline: Timeline) -> JsonObject:
     """Return rows without names for each value, because there can be thousands."""
     return {
         "lanes": [(str(lane.node), lane.slot) for lane in timeline.lanes],
@@ -172,7 +172,7 @@ def timeline_of(timeline: Timeline) -> Plain:
     }
 
 
-def _tasks_view(tasks: JobTasks) -> Plain:
+def _tasks_view(tasks: JobTasks) -> JsonObject:
     return {
         "now_ms": tasks.now_ms,
         "waiting": tasks.waiting,
@@ -194,18 +194,18 @@ def _tasks_view(tasks: JobTasks) -> Plain:
     }
 
 
-def line_of(line: JobLine, master: str) -> Plain:
+def job_entry(line: JobLine, master: str) -> JsonObject:
     """Return a job's entry in the list of jobs. ``master``: "" if no master answers."""
     waiting_for = [str(address) for address in line.waiting_for]
     return _list_entry(line, ended_at_s=None, master=master, waiting_for=waiting_for)
 
 
-def line_of_past(line: PastJobLine) -> Plain:
+def past_job_entry(line: PastJobLine) -> JsonObject:
     """Return the entry of a job that is remembered."""
     return _list_entry(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
 
 
-def _list_entry(line: JobLine | PastJobLine, **more: Any) -> Plain:
+def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
     progress = JobProgress.of(line.progress)
     return {
         "id": line.job_id,
@@ -219,7 +219,7 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> Plain:
     }
 
 
-def ring_of(report: RingReport) -> Plain:
+def ring_view(report: RingReport) -> JsonObject:
     """Return a small ring, with its copies and the nodes that its members suspect."""
     places = report.census.places
     suspected = {member for place in places for member in (*place.suspects, *place.dead)}
@@ -250,12 +250,12 @@ def ring_of(report: RingReport) -> Plain:
     }
 
 
-def large_ring_of(
+def large_ring_view(
     members: Sequence[Member],
     known: Mapping[Member, NodeStatus],
     silent: Mapping[Member, str],
     replicas: int,
-) -> Plain:
+) -> JsonObject:
     """Return a large ring, whose nodes are asked a few at a time; its copies are not counted."""
     nodes = []
     for number, member in enumerate(members):
@@ -283,8 +283,8 @@ def large_ring_of(
     }
 
 
-def _node_view(member: Member, node: NodeStatus | None) -> Plain:
-    view: Plain = {
+def _node_view(member: Member, node: NodeStatus | None) -> JsonObject:
+    view: JsonObject = {
         "address": str(member.address),
         "at": member.identifier / RING_SIZE,
         "id": f"{member.identifier:040x}"[:8],

@@ -9,37 +9,41 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.client.cluster.connect import is_free, open_cluster
-from map_reduce.client.cluster.jobs import JobInfo, jobs_of
-from map_reduce.client.formatting import ID_SHOWN, clock_text, phase_text, printable, time_text
+from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
+from map_reduce.client.formatting import (
+    LISTED_ID_LENGTH,
+    format_duration,
+    format_phase,
+    format_timestamp,
+    printable,
+)
 from map_reduce.client.history.sources import (
-    ClusterMemory,
-    Memory,
+    ClusterHistory,
+    HistorySource,
     job_duration_s,
-    past_lines,
-    scripts_memory,
+    list_past_lines,
+    open_script_history,
 )
 from map_reduce.errors import (
     NoNodeError,
 )
-from map_reduce.messages import (
-    PastJobLine,
-)
-from map_reduce.session.cluster import Access
+from map_reduce.messages import PastJobLine
+from map_reduce.session.cluster import Session
 
 LISTED_MAX = 50
 """Ended jobs in lists for people, unless they ask for all."""
 
 
-def past_jobs(source: Memory, count: float = math.inf) -> list[JobInfo]:
+def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
     """Return jobs that have ended, the latest first."""
-    return [_to_job_info(line) for line in past_lines(source, count)]
+    return [_to_job_info(line) for line in list_past_lines(source, count)]
 
 
-def all_jobs(access: Access, past_max: float = math.inf) -> list[JobInfo]:
+def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
     """Return the jobs that the cluster has, then those that it remembers. Raises ClusterError."""
-    current = jobs_of(access)
-    past = {info.id: info for info in past_jobs(ClusterMemory(access), len(current) + past_max)}
+    current = list_cluster_jobs(access)
+    past = {info.id: info for info in past_jobs(ClusterHistory(access), len(current) + past_max)}
     jobs = []
     for job in current:
         ended = past.pop(job.id, None)
@@ -68,7 +72,7 @@ def _to_job_info(line: PastJobLine) -> JobInfo:
     )
 
 
-def jobs_text(
+def format_job_list(
     address: str | None,
     certs: str | Path | None,
     *,
@@ -83,18 +87,22 @@ def jobs_text(
     past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
     note, jobs = "", []
     if scripts:
-        jobs = past_jobs(scripts_memory(), past_max)
+        jobs = past_jobs(open_script_history(), past_max)
     else:
         try:
             access = open_cluster(address, certs)
         except NoNodeError:
-            jobs = past_jobs(scripts_memory(), past_max) if is_free(address) and past_max else []
+            jobs = (
+                past_jobs(open_script_history(), past_max)
+                if no_cluster_is_named(address) and past_max
+                else []
+            )
             if not jobs:
                 raise
             note = "no cluster is known here; these jobs ran inside scripts:\n\n"
         else:
             try:
-                jobs = all_jobs(access, past_max) if past_max else jobs_of(access)
+                jobs = all_jobs(access, past_max) if past_max else list_cluster_jobs(access)
             finally:
                 access.close()
     if as_json:
@@ -107,17 +115,17 @@ def jobs_text(
 
 def _format_table(jobs: Sequence[JobInfo]) -> str:
     lines = [
-        f"{'job':<{ID_SHOWN + 2}}{'name':<20}{'state':<11}{'ended':<18}{'took':>8}"
+        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<20}{'state':<11}{'ended':<18}{'took':>8}"
         f"  {'results':<9}master"
     ]
     for job in jobs:
-        ended = "" if job.ended_at_s is None else clock_text(job.ended_at_s)
+        ended = "" if job.ended_at_s is None else format_timestamp(job.ended_at_s)
         waits = f"  waits for {job.waits_for}" if job.waits_for else ""
-        took = time_text(job.time_s) if job.time_s else ""
+        took = format_duration(job.time_s) if job.time_s else ""
         results = ("kept" if job.kept else "gone") if job.phase == "done" else ""
         lines.append(
-            f"{job.id[:ID_SHOWN]:<{ID_SHOWN + 2}}{printable(job.name[:19]):<20}"
-            f"{phase_text(job.phase):<11}"
+            f"{job.id[:LISTED_ID_LENGTH]:<{LISTED_ID_LENGTH + 2}}{printable(job.name[:19]):<20}"
+            f"{format_phase(job.phase):<11}"
             f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
         )
     return "\n".join(lines)

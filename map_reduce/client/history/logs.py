@@ -9,29 +9,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.client.cluster.connect import is_free, open_cluster
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.formatting import printable
-from map_reduce.client.history.records import find_any_job, record_of_script
-from map_reduce.client.task_output import (
-    PLACES_MAX,
-    Unrepeated,
-    task_of,
-)
+from map_reduce.client.history.records import find_any_job, find_script_record
+from map_reduce.client.task_output import COMPARED_LINES_MAX, DuplicateLineFilter, task_label
 from map_reduce.errors import (
     ClusterError,
     JobLostError,
     NoNodeError,
     ProtocolError,
 )
-from map_reduce.messages import (
-    ENDED,
-    GetOutput,
-    TaskOutput,
-    WrittenLine,
-)
+from map_reduce.messages import ENDED, GetOutput, TaskOutput, WrittenLine
 from map_reduce.messages.identifiers import Address
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 
 FOLLOW_S = 0.5
 """Pause between two requests for a running job's new lines."""
@@ -61,13 +52,13 @@ class JobLog:
         silent: nodes that did not answer last time; their lines are missing.
     """
 
-    def __init__(self, access: Access, job_id: str) -> None:
+    def __init__(self, access: Session, job_id: str) -> None:
         self.silent: list[str] = []
         self._access = access
         self._job_id = job_id
         self._upto: dict[Address, int] = {}
         self._asked_s: dict[Address, float] = {}
-        self._duplicates = Unrepeated()
+        self._duplicates = DuplicateLineFilter()
 
     def fetch_new(self, asked_max: int | None = None) -> list[LogLine]:
         """Return the lines since the last call, by time.
@@ -84,7 +75,7 @@ class JobLog:
         if asked_max is None:
             members = self._access.members()  # also those that joined a moment ago
         else:
-            members = self._access.members_lately()
+            members = self._access.recent_members()
             by_age = sorted(members, key=lambda member: self._asked_s.get(member.address, 0.0))
             members = tuple(by_age[:asked_max])
         for member in members:
@@ -101,14 +92,14 @@ class JobLog:
             raise ClusterError(f"no node could show what the job printed: {'; '.join(problems)}")
         fetched.sort(key=lambda entry: entry[0])
         return [
-            LogLine(task_of(line), line.number + 1, str(address), at_s, line.text)
+            LogLine(task_label(line), line.number + 1, str(address), at_s, line.text)
             for at_s, address, line in fetched
             if self._duplicates.of(self._job_id, [line])
         ]
 
     def follow(self) -> Iterator[list[LogLine]]:
         """Yield new lines until the job has ended. Raises as :meth:`fetch_new`."""
-        poller = JobSource(self._access, self._job_id, None)
+        poller = JobPoller(self._access, self._job_id, None)
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
         ended = False
         while not ended:
@@ -134,7 +125,7 @@ class JobLog:
 
 def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:
     text = f"… {count:,} lines of this node were left out here …"
-    return WrittenLine("cut", 0, 0, 0, PLACES_MAX, before.at_s, text, False)
+    return WrittenLine("cut", 0, 0, 0, COMPARED_LINES_MAX, before.at_s, text, False)
 
 
 def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, follow: bool) -> None:
@@ -147,7 +138,7 @@ def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, fo
     try:
         _print_from_cluster(address, certs, prefix, follow=follow)
     except (NoNodeError, JobLostError):
-        if not is_free(address) or not _print_from_script(prefix):
+        if not no_cluster_is_named(address) or not _print_from_script(prefix):
             raise
 
 
@@ -168,7 +159,7 @@ def _print_from_cluster(
 def _print_from_script(prefix: str) -> bool:
     """Print the kept lines of a script's job; return whether there is such a job."""
     try:
-        record = record_of_script(prefix)
+        record = find_script_record(prefix)
     except JobLostError:
         return False
     for line in record.output.splitlines():

@@ -10,20 +10,25 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.client.cluster.connect import is_free, open_cluster
-from map_reduce.client.cluster.jobs import JobInfo, jobs_of, whole_id
-from map_reduce.client.cluster.poller import JobSource
-from map_reduce.client.explain import Explanation, JobReport, measured
-from map_reduce.client.failures import error_of
-from map_reduce.client.formatting import ID_SHOWN, clock_text, printable, time_text
-from map_reduce.client.history.replay import FailedCall, calls_of
+from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs, resolve_job_id
+from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.explain import Explanation, JobReport, explain_measured
+from map_reduce.client.failures import to_exception
+from map_reduce.client.formatting import (
+    LISTED_ID_LENGTH,
+    format_duration,
+    format_timestamp,
+    printable,
+)
+from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
-    ClusterMemory,
-    Memory,
+    ClusterHistory,
+    HistorySource,
+    find_past_job,
     job_duration_s,
-    past_lines,
-    remembered,
-    scripts_memory,
+    list_past_lines,
+    open_script_history,
 )
 from map_reduce.client.progress import JobProgress
 from map_reduce.errors import (
@@ -31,15 +36,8 @@ from map_reduce.errors import (
     MapReduceError,
     NoNodeError,
 )
-from map_reduce.messages import (
-    ENDED,
-    Failure,
-    Figures,
-    JobStatus,
-    PastJob,
-    Tally,
-)
-from map_reduce.session.cluster import Access
+from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Tally
+from map_reduce.session.cluster import Session
 
 CANDIDATES_MAX = 1000
 """Jobs whose ids have the same beginning; a message names some of them."""
@@ -48,7 +46,7 @@ CANDIDATES_MAX = 1000
 LEFT_OUT_SHOWN_MAX = 10
 
 
-def as_past(status: JobStatus, command: str = "") -> PastJob:
+def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
     """Convert a job's status to an entry of the history. Unknown times are 0.0."""
     tally = status.tally
     return PastJob(
@@ -102,17 +100,17 @@ class JobRecord:
     @property
     def error(self) -> MapReduceError | None:
         """The exception that ``result()`` raised or would raise; None if the job did not fail."""
-        return None if self._failure is None else error_of(self._failure)
+        return None if self._failure is None else to_exception(self._failure)
 
     @property
     def failed_calls(self) -> list[FailedCall]:
-        """Calls that can be made :func:`again <map_reduce.client.history.replay.again>`."""
-        return calls_of(self._failure, self._tally)
+        """Calls that can be made :func:`again <map_reduce.client.history.replay.replay_call>`."""
+        return list_failed_calls(self._failure, self._tally)
 
     def explain(self) -> Explanation:
         """Return how the job was cut, how much data it moved and how evenly."""
         stacks = self._tally.stacks
-        return measured(self._figures, self.state, combines=None, stacks=stacks)
+        return explain_measured(self._figures, self.state, combines=None, stacks=stacks)
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -130,8 +128,8 @@ class JobRecord:
         """Return all of it for a terminal. Names from other users cannot move the cursor."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", self.id), ("name", self.name), ("state", self.state)]
-        rows += [(label, clock_text(at_s)) for label, at_s in times if at_s]
-        rows += [("took", time_text(self.time_s))] if self.time_s else []
+        rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
+        rows += [("took", format_duration(self.time_s))] if self.time_s else []
         progress = self.progress
         rows += [("tasks", f"{progress.tasks_done:,} of {progress.tasks_total:,}")]
         rows += [("records", f"{progress.records:,}")]
@@ -149,14 +147,14 @@ class JobRecord:
             lines += ["", "last output of this task:"]
             lines += [f"  {printable(line)}" for line in self.output.splitlines()]
         if self.failed_calls:
-            command = f"map-reduce replay {self.id[:ID_SHOWN]} --pdb"
+            command = f"map-reduce replay {self.id[:LISTED_ID_LENGTH]} --pdb"
             lines += ["", f"to call the function again in a debugger: {command}"]
         if self.state == "done":
             lines += ["", printable(str(self.report)), "", str(self.explain())]
         return "\n".join(lines)
 
 
-def record_of(access: Access, prefix: str) -> JobRecord:
+def find_cluster_record(access: Session, prefix: str) -> JobRecord:
     """Return what a cluster knows of the job whose id starts with ``prefix``.
 
     Raises:
@@ -164,14 +162,14 @@ def record_of(access: Access, prefix: str) -> JobRecord:
         ConfigError: several ids start so; the message names them.
         ClusterError: no node answers.
     """
-    source = ClusterMemory(access)
+    source = ClusterHistory(access)
     job_id = find_any_job(access, prefix)
     replicas = access.cluster.replicas
-    past = remembered(source, job_id)
+    past = find_past_job(source, job_id)
     if past is not None:
         return _to_record(past, replicas)
     try:
-        status = JobSource(access, job_id, None).status(tally=True)
+        status = JobPoller(access, job_id, None).status(tally=True)
     except JobLostError:
         raise _unknown_job_error(prefix) from None
     now_s, progress = time.time(), status.progress
@@ -179,52 +177,54 @@ def record_of(access: Access, prefix: str) -> JobRecord:
     # A job that waits for the nodes of its record has no master that knows its time.
     submitted_at_s = now_s - progress.elapsed_s if progress.elapsed_s else 0.0
     times = {"submitted_at_s": submitted_at_s, "ended_at_s": ended_at_s}
-    return _to_record(msgspec.structs.replace(as_past(status), **times), replicas)
+    return _to_record(msgspec.structs.replace(status_to_past_job(status), **times), replicas)
 
 
-def find_any_job(access: Access, prefix: str) -> str:
+def find_any_job(access: Session, prefix: str) -> str:
     """Return the id of a job that the cluster has or remembers.
 
-    Raises as :func:`record_of`.
+    Raises as :func:`find_cluster_record`.
     """
-    return _resolve_prefix(ClusterMemory(access), prefix, lambda: jobs_of(access))
+    return _resolve_prefix(ClusterHistory(access), prefix, lambda: list_cluster_jobs(access))
 
 
-def record_of_script(prefix: str) -> JobRecord:
+def find_script_record(prefix: str) -> JobRecord:
     """Return what is known of a job that ran inside a script."""
-    source = scripts_memory()
-    past = remembered(source, _resolve_prefix(source, prefix, list))
+    source = open_script_history()
+    past = find_past_job(source, _resolve_prefix(source, prefix, list))
     if past is None:
         raise _unknown_job_error(prefix)
     return _to_record(past, replicas=1)
 
 
-def job_record(address: str | None, certs: str | Path | None, prefix: str) -> JobRecord:
+def find_job_record(address: str | None, certs: str | Path | None, prefix: str) -> JobRecord:
     """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
     try:
         access = open_cluster(address, certs)
     except NoNodeError:
-        if not is_free(address):
+        if not no_cluster_is_named(address):
             raise
-        return record_of_script(prefix)
+        return find_script_record(prefix)
     try:
-        return record_of(access, prefix)
+        return find_cluster_record(access, prefix)
     except JobLostError:
-        if not is_free(address):
+        if not no_cluster_is_named(address):
             raise
-        return record_of_script(prefix)
+        return find_script_record(prefix)
     finally:
         access.close()
 
 
-def _resolve_prefix(source: Memory, prefix: str, current_jobs: Callable[[], list[JobInfo]]) -> str:
+def _resolve_prefix(
+    source: HistorySource, prefix: str, current_jobs: Callable[[], list[JobInfo]]
+) -> str:
     def list_names(wanted: str) -> dict[str, str]:
-        lines = past_lines(source, CANDIDATES_MAX, wanted)
+        lines = list_past_lines(source, CANDIDATES_MAX, wanted)
         return {line.job_id: line.name for line in lines} | {
             job.id: job.name for job in current_jobs()
         }
 
-    return whole_id(prefix, list_names, _unknown_job_error)
+    return resolve_job_id(prefix, list_names, _unknown_job_error)
 
 
 def _unknown_job_error(prefix: str) -> JobLostError:
@@ -249,14 +249,14 @@ def _to_record(job: PastJob, replicas: int) -> JobRecord:
         skipped_total=job.skipped,
         error_text="" if failure is None else f"{failure.kind}: {failure.message}",
         output="" if failure is None else failure.output,
-        report=report_of(job, replicas),
+        report=build_job_report(job, replicas),
         _failure=failure,
         _figures=job.figures,
         _tally=tally,
     )
 
 
-def report_of(job: PastJob, replicas: int) -> JobReport:
+def build_job_report(job: PastJob, replicas: int) -> JobReport:
     """Return what the job has cost."""
     return JobReport.of(job, replicas=replicas, time_s=job_duration_s(job))
 

@@ -24,11 +24,8 @@ from map_reduce.errors import (
     JobError,
 )
 from map_reduce.job import Job
-from map_reduce.messages import (
-    Failure,
-    Tally,
-)
-from map_reduce.pickling import HERE
+from map_reduce.messages import Failure, Tally
+from map_reduce.pickling import PROCESS
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.data_folder import make_private
@@ -52,14 +49,14 @@ class FailedCall(NamedTuple):
     pickled: bytes
 
 
-def calls_of(failure: Failure | None, tally: Tally) -> list[FailedCall]:
+def list_failed_calls(failure: Failure | None, tally: Tally) -> list[FailedCall]:
     """Return the call that ended the job, then those of skipped records and keys."""
     ended = [] if failure is None else [FailedCall("the failure", failure.call)]
     skipped = [FailedCall(f"{bad.where}: {bad.record}", bad.call) for bad in tally.skipped]
     return [call for call in ended + skipped if call.pickled]
 
 
-def chosen(calls: list[FailedCall], number: int) -> FailedCall:
+def select_call(calls: list[FailedCall], number: int) -> FailedCall:
     """Return the call with this number, from 1. Raises JobError if there is none at all, and
     ConfigError if there are fewer."""
     if not calls:
@@ -72,7 +69,7 @@ def chosen(calls: list[FailedCall], number: int) -> FailedCall:
     return calls[number - 1]
 
 
-def again(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
+def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
     """Call the function again with the same arguments, and return its result.
 
     Args:
@@ -91,12 +88,12 @@ def again(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
             raise
         import pdb as debugger  # noqa: T100  the user asks for it
 
-        print_error(error)
+        print_user_traceback(error)
         debugger.post_mortem(error.__traceback__)
         return None
 
 
-def print_error(error: Exception) -> None:
+def print_user_traceback(error: Exception) -> None:
     """Print an exception of the user's function, with the calls inside that function only."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__package__") in _CALLERS:
@@ -108,7 +105,7 @@ def _replay_folder() -> Path:
     return state_folder() / "replay"
 
 
-def keep_functions(job_id: str, job: Job) -> None:
+def store_functions(job_id: str, job: Job) -> None:
     """Store the functions for another program of this user, without the secrets of ``sys.argv``.
 
     Raises:
@@ -128,7 +125,7 @@ def keep_functions(job_id: str, job: Job) -> None:
         path.unlink(missing_ok=True)
 
 
-def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
+def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
     """Return the map and reduce functions of a job.
 
     Args:
@@ -147,7 +144,7 @@ def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
             "machine that started it, or call job.replay() in the program that started it"
         ) from None
     if alone:
-        HERE.be_a_worker()
+        PROCESS.become_worker()
     try:
         map, reduce, *_ = pickle.loads(data)
     except Exception as error:  # a user's module can raise anything on import
@@ -157,8 +154,8 @@ def kept_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
     return map, reduce
 
 
-def keep_quietly(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
+def store_for_replay(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
     """Store the functions if there is a call to repeat; a full disk is no reason to fail."""
     if job is not None and calls:
         with suppress(OSError, FunctionError):
-            keep_functions(job_id, job)
+            store_functions(job_id, job)

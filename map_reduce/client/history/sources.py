@@ -11,7 +11,7 @@ from map_reduce.errors import (
     ClusterError,
     ProtocolError,
 )
-from map_reduce.jobs.history.entries import past_job_of, redacted
+from map_reduce.jobs.history.entries import decode_entry, redact_entry
 from map_reduce.jobs.history.store import History
 from map_reduce.messages import (
     GetPastJobs,
@@ -23,7 +23,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.util.redaction import redact_links
 from map_reduce.util.user_folders import history_folder
 
@@ -31,31 +31,31 @@ ASKED_MAX = 3
 """Nodes that are asked for a list, because a node that has just started may lack some jobs."""
 
 
-class Memory(Protocol):
+class HistorySource(Protocol):
     """A source of past jobs: a cluster, or the history on this machine."""
 
-    def listed(self, message: ListPastJobs) -> PastJobLines: ...
+    def list_jobs(self, message: ListPastJobs) -> PastJobLines: ...
 
-    def told(self, message: GetPastJobs) -> PastJobs: ...
+    def get_lines(self, message: GetPastJobs) -> PastJobs: ...
 
 
-class ClusterMemory:
+class ClusterHistory:
     """Jobs that the nodes of a cluster remember.
 
     Raises:
         ClusterError: from each method, if no node answers.
     """
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Session) -> None:
         self._access = access
         self._best_informed: Address | None = None
 
-    def listed(self, message: ListPastJobs) -> PastJobLines:
+    def list_jobs(self, message: ListPastJobs) -> PastJobLines:
         """The first call finds the node that knows the most jobs; later calls ask only that
         node."""
         best: PastJobLines | None = None
         problems: list[str] = []
-        addresses = [member.address for member in self._access.members_lately()]
+        addresses = [member.address for member in self._access.recent_members()]
         asks_left = ASKED_MAX if self._best_informed is None else 1
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
@@ -74,7 +74,7 @@ class ClusterMemory:
             raise ClusterError(f"no node could list past jobs: {'; '.join(problems)}")
         return best
 
-    def told(self, message: GetPastJobs) -> PastJobs:
+    def get_lines(self, message: GetPastJobs) -> PastJobs:
         """Return the answer of the first node that knows all these jobs, or else of the last
         node."""
         reply, problems = None, []
@@ -92,7 +92,7 @@ class ClusterMemory:
         return reply
 
 
-def scripts_memory() -> History:
+def open_script_history() -> History:
     """Return the jobs that this user's scripts have run without a cluster."""
     config = NodeConfig.from_environment()
     return History(
@@ -103,13 +103,15 @@ def scripts_memory() -> History:
     )
 
 
-def past_lines(source: Memory, count: float = math.inf, prefix: str = "") -> list[PastJobLine]:
+def list_past_lines(
+    source: HistorySource, count: float = math.inf, prefix: str = ""
+) -> list[PastJobLine]:
     """Return the latest ended jobs whose ids start with ``prefix``. Their names are redacted,
     because earlier versions stored them with secrets."""
     lines: list[PastJobLine] = []
     message = ListPastJobs(math.inf, "", prefix)
     while len(lines) < count:
-        reply = source.listed(message)
+        reply = source.list_jobs(message)
         lines += (
             msgspec.structs.replace(line, name=redact_links(line.name)) for line in reply.lines
         )
@@ -130,11 +132,11 @@ def job_duration_s(job: PastJobLine | PastJob) -> float:
     return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
 
 
-def remembered(source: Memory, job_id: str) -> PastJob | None:
+def find_past_job(source: HistorySource, job_id: str) -> PastJob | None:
     """Return what is remembered of a job that has ended; None if nothing is."""
-    for line in source.told(GetPastJobs((job_id,))).lines:
+    for line in source.get_lines(GetPastJobs((job_id,))).lines:
         try:
-            return redacted(past_job_of(line))
+            return redact_entry(decode_entry(line))
         except ProtocolError:
             continue  # the line is damaged; the job may still be there
     return None

@@ -15,14 +15,10 @@ from map_reduce.client.inputs.kinds import AnyInput, RingInput
 from map_reduce.errors import (
     JobError,
 )
-from map_reduce.messages import (
-    BlockRef,
-    Split,
-    size_bytes_of,
-)
+from map_reduce.messages import BlockRef, Split, get_split_bytes
 
 
-class InRing:
+class StoredInput:
     """Data of a client that is in the ring and can be the input of jobs.
 
     While a job reads it, it is not deleted; it is deleted as soon as the last such job has ended.
@@ -66,7 +62,7 @@ class InRing:
         raise NotImplementedError
 
 
-class Dataset(InRing):
+class Dataset(StoredInput):
     """A stored input, from :meth:`ServerInterface.dataset`. Pass it to ``startup`` as the data.
 
     A ``with`` block releases it at its end. It is deleted as soon as it is released and no job
@@ -77,10 +73,10 @@ class Dataset(InRing):
         size_bytes: of its blocks, in one copy.
     """
 
-    def __init__(self, job: InRing, job_id: str, splits: tuple[Split, ...]) -> None:
+    def __init__(self, job: StoredInput, job_id: str, splits: tuple[Split, ...]) -> None:
         super().__init__()
         self.id = job_id
-        self.size_bytes = sum(map(size_bytes_of, splits))
+        self.size_bytes = sum(map(get_split_bytes, splits))
         self._job = job
         self._splits = splits
         self._deleted = False

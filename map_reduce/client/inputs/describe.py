@@ -29,8 +29,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from map_reduce.client.inputs.dataset import InRing
-from map_reduce.client.inputs.file_listing import encoded_options, list_files
+from map_reduce.client.inputs.dataset import StoredInput
+from map_reduce.client.inputs.file_listing import encode_storage_options, list_files
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
@@ -39,49 +39,48 @@ from map_reduce.errors import (
     InputTypeError,
 )
 from map_reduce.files import Files
-from map_reduce.messages import (
-    Rows,
-    TextFormat,
-)
-from map_reduce.readers.frames import FrameRows, is_frame, unfinished
+from map_reduce.messages import Rows, TextFormat
+from map_reduce.readers.frames import FrameRows, is_frame, lazy_frame_method
 
 
-def as_several(data: Any) -> Sequence[Any]:
+def list_inputs(data: Any) -> Sequence[Any]:
     """Return the inputs in ``data``: several if it is a list or tuple that contains files such as
     ``Csv(…)``, results of other jobs or datasets, otherwise one. Each element then means the same
     as if given alone."""
     if isinstance(data, list | tuple) and any(
-        issubclass(kind, InRing | Files) for kind in set(map(type, data))
+        issubclass(kind, StoredInput | Files) for kind in set(map(type, data))
     ):
         return data
     return (data,)
 
 
-def held(data: Any) -> list[InRing]:
+def pin_inputs(data: Any) -> list[StoredInput]:
     """Pin the inputs that are in the ring, and return them. The caller has to unpin them."""
-    pinned = [part for part in as_several(data) if isinstance(part, InRing)]
+    pinned = [part for part in list_inputs(data) if isinstance(part, StoredInput)]
     for part in pinned:
         part.hold()
     return pinned
 
 
-def read_inputs(data: Any, *, may_leave_out: bool = False) -> list[AnyInput]:
-    """Describe all inputs of :func:`as_several`. Raises as :func:`read_input` and
-    :meth:`InRing.as_source`."""
+def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInput]:
+    """Describe all inputs of :func:`list_inputs`. Raises as :func:`describe_input` and
+    :meth:`StoredInput.as_source`."""
     names: dict[str, str] = {}
     return [
-        part.as_source() if isinstance(part, InRing) else read_input(part, may_leave_out, names)
-        for part in as_several(data)
+        part.as_source()
+        if isinstance(part, StoredInput)
+        else describe_input(part, skip_unreadable, names)
+        for part in list_inputs(data)
     ]
 
 
-def read_input(
-    data: Any, may_leave_out: bool = False, names: dict[str, str] | None = None
+def describe_input(
+    data: Any, skip_unreadable: bool = False, names: dict[str, str] | None = None
 ) -> ItemInput | FileInput:
     """Describe one input. Opens no file and takes nothing from an iterator, but looks up
     addresses.
 
-    ``may_leave_out``: unreadable files are no error, as long as there are others.
+    ``skip_unreadable``: unreadable files are no error, as long as there are others.
     ``names``: the addresses of the job's other inputs, by the names of their files.
 
     Raises:
@@ -97,13 +96,17 @@ def read_input(
         _check_encoding(data.encoding, data.errors)
         text_format = TextFormat(data.encoding, data.errors, rows=Rows(**data._rows()))
         return list_files(
-            data.paths, text_format, may_leave_out, names, encoded_options(data.storage_options)
+            data.paths,
+            text_format,
+            skip_unreadable,
+            names,
+            encode_storage_options(data.storage_options),
         )
     if isinstance(data, os.PathLike):
-        return list_files((data,), TextFormat(), may_leave_out, names)
+        return list_files((data,), TextFormat(), skip_unreadable, names)
     if isinstance(data, str):
         try:
-            return list_files((data,), TextFormat(), may_leave_out, names)
+            return list_files((data,), TextFormat(), skip_unreadable, names)
         except InputMissingError as error:
             if not re.search(r"\s", data) or os.path.lexists(data):
                 raise
@@ -119,7 +122,7 @@ def read_input(
     if is_frame(data):
         rows = FrameRows.of(data)
         return ItemInput(rows, keyed=False, length=len(rows))
-    if method := unfinished(data):
+    if method := lazy_frame_method(data):
         raise InputTypeError(
             f"the input is a {type(data).__name__}, whose rows are not calculated yet; pass the "
             f"result of its {method}()"
@@ -129,7 +132,7 @@ def read_input(
     if isinstance(data, list | tuple):
         paths = _as_paths(data)
         if paths:
-            return list_files(paths, TextFormat(), may_leave_out, names)
+            return list_files(paths, TextFormat(), skip_unreadable, names)
         _warn_of_file_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:

@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.globbing import glob_files, matches, unique_files, warn_of_links
+from map_reduce.client.inputs.globbing import (
+    expand_pattern,
+    glob_files,
+    unique_files,
+    warn_of_links,
+)
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.user_warnings import warn
 from map_reduce.errors import (
@@ -22,13 +27,8 @@ from map_reduce.errors import (
     InputUnreadableError,
     is_missing_package,
 )
-from map_reduce.messages import (
-    FileText,
-    Storage,
-    TextFormat,
-    UnreadFile,
-)
-from map_reduce.util.lazy import Late
+from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 
 if TYPE_CHECKING:
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
     from map_reduce.readers import kinds as readers_kinds
     from map_reduce.readers import split_reader
     from map_reduce.readers.storage import local, table_folders
-    from map_reduce.readers.storage.addresses import FoundFiles
+    from map_reduce.readers.storage.file_search import FoundFiles
     from map_reduce.readers.storage.file_status import StoredFile
 else:  # only for files
-    glob = Late("glob")
-    split_reader = Late("map_reduce.readers.split_reader")
-    local = Late("map_reduce.readers.storage.local")
-    table_folders = Late("map_reduce.readers.storage.table_folders")
-    readers_kinds = Late("map_reduce.readers.kinds")
+    glob = LazyModule("glob")
+    split_reader = LazyModule("map_reduce.readers.split_reader")
+    local = LazyModule("map_reduce.readers.storage.local")
+    table_folders = LazyModule("map_reduce.readers.storage.table_folders")
+    readers_kinds = LazyModule("map_reduce.readers.kinds")
 
 
 WARNINGS_MAX = 3
@@ -67,7 +67,7 @@ def stat_file(path: str) -> os.stat_result:
             ) from None
         raise InputMissingError(f"no file {path!r}") from None
     except OSError as error:
-        raise local.unreadable(path, error) from error
+        raise local.unreadable_error(path, error) from error
     if stat.S_ISDIR(status.st_mode):
         raise InputUnreadableError(
             f"{path!r} is a directory; for the files in it pass {os.path.join(path, '*')!r}, "
@@ -89,7 +89,7 @@ def _is_pipe(path: str, status: os.stat_result) -> bool:
 def list_files(
     paths: Iterable[str | os.PathLike[str]],
     format: TextFormat,
-    may_leave_out: bool,
+    skip_unreadable: bool,
     names: dict[str, str],
     storage_options: str = "",
 ) -> FileInput:
@@ -110,7 +110,7 @@ def list_files(
             is_address = local.is_address(path)
             groups.append(remote_files.matches(path) if is_address else _match_local(path, format))
         except InputMissingError as error:
-            if not may_leave_out or glob.has_magic(path):
+            if not skip_unreadable or glob.has_magic(path):
                 raise
             errors.append(error)
             unread.append(UnreadFile(_display_name(redact_argument(path)), str(error)))
@@ -125,7 +125,7 @@ def list_files(
                 if is_pipe:
                     pipes.append(absolute)
             except InputError as error:
-                if not may_leave_out or is_missing_package(error):
+                if not skip_unreadable or is_missing_package(error):
                     raise
                 errors.append(error)
                 name = (
@@ -135,15 +135,15 @@ def list_files(
     if errors and not absolute_paths:
         raise errors[0]
     stored = remote_files.stored
-    if readers_kinds.kind_of(format).is_table:
-        from map_reduce.readers.partition_columns import texts_in_folders
+    if readers_kinds.get_record_kind(format).is_table:
+        from map_reduce.readers.partition_columns import find_text_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
-        if texts := texts_in_folders(absolute_paths):
+        if texts := find_text_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
-    other_fields = may_leave_out, tuple(unread), tuple(pipes), stored, size_bytes
+    other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
     return FileInput(tuple(absolute_paths), format, *other_fields)
 
 
@@ -186,10 +186,10 @@ def _match_local(path: str, format: TextFormat) -> _PathMatches:
     """Return the files of a path or pattern, or of a folder with a table, as Spark and Dask save
     it."""
     folder = os.path.expanduser(path)
-    is_table = readers_kinds.kind_of(format).is_table
+    is_table = readers_kinds.get_record_kind(format).is_table
     if is_table and os.path.isdir(folder):
         return _PathMatches(path, _list_table_folder(folder), is_listed=True)
-    files = matches(path)
+    files = expand_pattern(path)
     is_listed = files not in ([path], [folder])
     if is_table and is_listed:
         files = [file for file in files if os.path.basename(file) not in table_folders.SUMMARIES]
@@ -242,7 +242,7 @@ def _display_name(path: str) -> str:
     return os.fsencode(os.path.abspath(path)).decode("utf-8", "backslashreplace")
 
 
-def encoded_options(storage_options: Mapping[str, Any] | None) -> str:
+def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
     """Return the options for an fsspec file system as they are sent to nodes.
 
     Raises:
@@ -292,10 +292,10 @@ class _RemoteFiles:
         self._storage = Storage(options=options)
         self._names = names
         if addresses:
-            from map_reduce.readers.storage.addresses import look_up  # few jobs need it
+            from map_reduce.readers.storage.file_search import find_all_files  # few jobs need it
 
-            is_table = readers_kinds.kind_of(format).is_table
-            self._listings = look_up(addresses, self._storage, of_tables=is_table)
+            is_table = readers_kinds.get_record_kind(format).is_table
+            self._listings = find_all_files(addresses, self._storage, as_tables=is_table)
 
     def matches(self, address: str) -> _PathMatches:
         """Return the files at an address, and warn of files that are left out."""

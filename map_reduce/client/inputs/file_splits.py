@@ -19,28 +19,28 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from map_reduce.client.inputs.growing_files import snapshot_file
-from map_reduce.client.inputs.item_splits import last_shares
+from map_reduce.client.inputs.item_splits import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.line_boundaries import line_cuts, line_starts, record_starts
-from map_reduce.client.inputs.small_files import shared
+from map_reduce.client.inputs.small_files import group_small_files
 from map_reduce.errors import InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
-from map_reduce.readers.encoding_detection import LOOK_BYTES
-from map_reduce.readers.kinds import begin, kind_of
+from map_reduce.readers.encoding_detection import DETECTION_BYTES
+from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.line_endings import line_ends
 from map_reduce.readers.lines import Lines, Undecodable
 from map_reduce.readers.split_reader import (
     Text,
     open_split,
-    texts_of,
-    texts_of_pipe,
-    texts_of_whole,
+    read_downloaded_texts,
+    read_pipe_texts,
+    read_texts,
 )
-from map_reduce.readers.storage.compression import packing_of
-from map_reduce.readers.storage.local import OpenFile, open_file, unreadable
+from map_reduce.readers.storage.compression import detect_packing
+from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 
 if TYPE_CHECKING:
-    from map_reduce.readers.storage.range_reader import StoreFile
+    from map_reduce.readers.storage.range_reader import RemoteFile
 
 
 SPLITS_PER_SLOT = 4
@@ -53,7 +53,7 @@ SPLIT_BYTES_MIN = 1 << 20
 SPLIT_BYTES_MAX = 64 << 20
 
 
-FAR_SPLIT_BYTES_MIN = 8 << 20
+REMOTE_SPLIT_BYTES_MIN = 8 << 20
 """For a file at an address. Counting its lines means fetching it twice, so only larger files are
 cut, and only if there are few files."""
 
@@ -62,10 +62,10 @@ SCANNED_PARTS_MAX = 8
 """For a compressed file or an array: the process that reads the last part has to read all of it."""
 
 
-QUICKLY_UNPACKED = ("gzip", "zstd", "lz4")
+FAST_COMPRESSIONS = ("gzip", "zstd", "lz4")
 
 
-LOOK_INTO_PACKED_BYTES = 4 << 20
+COMPRESSION_PROBE_BYTES = 4 << 20
 
 
 BLOCK_BYTES_MIN = 4 << 20
@@ -118,7 +118,7 @@ class TextBlock(msgspec.Struct, frozen=True):
         """Return the first records with their keys, file and number, without those that cannot be
         decoded."""
         lines = Lines(self.path, self.format, self.start, keep_bad=True, is_sample=True)
-        kind = kind_of(self.format)
+        kind = get_record_kind(self.format)
         data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
         if len(data) < len(self.data):
             data = next(kind.whole(lines, [(data, 0), (self.data[bytes_max:], 0)]))[0]
@@ -130,7 +130,7 @@ class TextBlock(msgspec.Struct, frozen=True):
         ]
 
 
-def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
+def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
     """Cut the files into splits, a few for each of ``slots``.
 
     Args:
@@ -145,12 +145,12 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
     even_bytes = size_bytes // (slots * SPLITS_PER_SLOT)
     local_bytes, remote_bytes = (
         _clamp(even_bytes, SPLIT_BYTES_MIN, SPLIT_BYTES_MAX),
-        max(even_bytes, FAR_SPLIT_BYTES_MIN),
+        max(even_bytes, REMOTE_SPLIT_BYTES_MIN),
     )
     splits: list[FileText] = []
     stamps: dict[str, FileStamp] = {}
     unread = list(files.unread)
-    kind = kind_of(files.format)
+    kind = get_record_kind(files.format)
     total_bytes = 0
     for number, path in enumerate(files.paths, 1):
         try:
@@ -164,9 +164,9 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                     pieces = max(pieces, round(whole.end / SPLIT_BYTES_MAX))
                     processes = round(slots * whole.end / size_bytes)
                     if stamp is None:
-                        processes = min(processes, whole.end // FAR_SPLIT_BYTES_MIN)
+                        processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
                     is_last = number == len(files.paths) and stamp is not None
-                    shares = last_shares(pieces, slots) if is_last else [1] * pieces
+                    shares = tapered_shares(pieces, slots) if is_last else [1] * pieces
                     splits += _split_file(
                         whole, file, shares, numbered=numbered, processes=processes
                     )
@@ -174,7 +174,7 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
                     splits.append(whole)
                 total_bytes += whole.end
         except InputError as error:
-            if not files.may_leave_out or is_missing_package(error):
+            if not files.skip_unreadable or is_missing_package(error):
                 raise
             unread.append(UnreadFile(files.name_of(path), str(error)))
     combined = _combine_small_files(splits, local_bytes, slots)
@@ -184,7 +184,7 @@ def file_plan(files: FileInput, slots: int, *, numbered: bool = True) -> FilePla
 @contextlib.contextmanager
 def _open_input(
     path: str, files: FileInput
-) -> Iterator[tuple[OpenFile | StoreFile, FileText, FileStamp | None]]:
+) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
     """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
     if (stored := files.stored.get(path)) is not None:
         with open_split(stored) as file:
@@ -196,7 +196,7 @@ def _open_input(
 
 def _split_file(
     whole: FileText,
-    file: OpenFile | StoreFile,
+    file: OpenFile | RemoteFile,
     shares: Sequence[int],
     *,
     numbered: bool = True,
@@ -207,25 +207,25 @@ def _split_file(
     ``processes``: number of parts for a compressed file or an array.
     """
     path, size = whole.path, whole.end
-    kind: Any = kind_of(whole.format)
+    kind: Any = get_record_kind(whole.format)
     if not (kind.is_cut or kind.is_scanned):
         return [whole]
     if kind.is_table:
         pieces = round(sum(shares) / shares[0])
         return _splits_from_starts(whole, kind.parts(file, whole, pieces), whole.format)
     try:
-        first = file.read_at(0, LOOK_BYTES)
-        packing = packing_of(first, path)
-        if packing and packing not in QUICKLY_UNPACKED:
+        first = file.read_at(0, DETECTION_BYTES)
+        packing = detect_packing(first, path)
+        if packing and packing not in FAST_COMPRESSIONS:
             return [whole]
         if packing or kind.is_scanned:
             return _split_by_scanning(whole, file, packing, processes)
-        format, start, line = begin(first, whole.format, path)
+        format, start, line = detect_format(first, whole.format, path)
         ends = line_ends(format)
-        if ends.carries:
+        if ends.is_stateful:
             return [whole]
         arguments = file, path, size, shares
-        if not kind_of(format).follows_lines:
+        if not get_record_kind(format).follows_lines:
             starts = record_starts(*arguments, format, start)
         elif numbered or format.rows.kind:  # an error in a row is reported with its number
             starts = line_starts(*arguments, ends, start)
@@ -236,7 +236,7 @@ def _split_file(
             later = (msgspec.structs.replace(part, is_numbered=False) for part in parts[1:])
             return [*parts[:1], *later]
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_error(path, error) from error
     return _splits_from_starts(whole, [(start, line + number) for start, number in starts], format)
 
 
@@ -251,7 +251,7 @@ def _splits_from_starts(
 
 
 def _split_by_scanning(
-    whole: FileText, file: OpenFile | StoreFile, packing: str, processes: int
+    whole: FileText, file: OpenFile | RemoteFile, packing: str, processes: int
 ) -> list[FileText]:
     """Cut the text in a compressed file or an array into parts of about the same length.
 
@@ -262,12 +262,12 @@ def _split_by_scanning(
     if parts < 2:
         return [whole]
     try:
-        texts = texts_of(whole, LOOK_INTO_PACKED_BYTES)
+        texts = read_texts(whole, COMPRESSION_PROBE_BYTES)
         text = next(texts, None)
         if text is None or text.path != whole.path:  # an archive
             return [whole]
         ends = line_ends(text.format)
-        if ends.carries or len(ends.mark) > 1 or not kind_of(text.format).follows_lines:
+        if ends.is_stateful or len(ends.mark) > 1 or not get_record_kind(text.format).follows_lines:
             return [whole]
         data, read = next(iter(text.pieces), (b"", 0))
     except InputError:
@@ -301,7 +301,7 @@ def _combine_small_files(
         first = len(run_ends)
         run_ends += [first + length] * length if whole else range(first + 1, first + length + 1)
     as_one_file = round(sum(min(size, split_bytes) for size in sizes) / split_bytes)
-    groups = shared(
+    groups = group_small_files(
         sizes,
         run_ends,
         bytes_max=split_bytes * 3 // 2,  # a longer file is cut
@@ -313,7 +313,7 @@ def _combine_small_files(
     )
 
 
-def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile]:
+def read_file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile]:
     """Yield the uncompressed text of the files, in order, in blocks of whole lines; reads on
     demand.
 
@@ -331,43 +331,43 @@ def file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile
             if path in files.pipes:
                 stored = files.stored.get(path)
                 texts = (
-                    texts_of_pipe(path, files.format, block_bytes)
+                    read_pipe_texts(path, files.format, block_bytes)
                     if stored is None
-                    else texts_of_whole(stored, block_bytes)
+                    else read_downloaded_texts(stored, block_bytes)
                 )
             else:
                 with _open_input(path, files) as (_, whole, _):
                     pass
-                texts = texts_of(whole, block_bytes)
+                texts = read_texts(whole, block_bytes)
             for text in texts:
                 try:
                     yield from _to_blocks((text,))
                 except InputError as error:
                     is_whole = text.path == files.name_of(path)
-                    if not files.may_leave_out or is_whole or is_missing_package(error):
+                    if not files.skip_unreadable or is_whole or is_missing_package(error):
                         raise
                     yield UnreadFile(text.path, str(error))  # an archive can have more files
         except InputError as error:
-            if not files.may_leave_out or is_missing_package(error):
+            if not files.skip_unreadable or is_missing_package(error):
                 raise
             yield UnreadFile(files.name_of(path), str(error))
 
 
-def blocks_of(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
+def read_split_blocks(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
-    return _to_blocks(texts_of(split, block_bytes))
+    return _to_blocks(read_texts(split, block_bytes))
 
 
 def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
-        kind = kind_of(format)
-        carries = lines.ends.carries and kind.is_text
-        if carries:
+        kind = get_record_kind(format)
+        is_stateful = lines.ends.is_stateful and kind.is_text
+        if is_stateful:
             utf_8 = {"encoding": "utf-8", "errors": "surrogatepass"}  # keeps lone surrogates
             format = msgspec.structs.replace(format, **utf_8, compression="", line_end="\n")
         for data, bytes_in in kind.whole(lines, pieces):
-            if carries:
+            if is_stateful:
                 ended = data.endswith(lines.ends.mark)
                 text = "\r\n".join([*lines.decoded(data), *([""] if ended else [])])
                 data = text.encode("utf-8", "surrogatepass")
@@ -376,13 +376,13 @@ def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:
             number += kind.count(lines, data)
 
 
-def lines_from_all_over(files: FileInput, places: int, bytes_max: int) -> Iterator[TextBlock]:
+def sample_blocks(files: FileInput, places: int, bytes_max: int) -> Iterator[TextBlock]:
     """Yield a few lines from about ``places`` places; more places if there are many files.
 
     Only a little of the files is read, so the line numbers are estimates.
     """
     total = files.size_bytes
-    is_line = kind_of(files.format).unit
+    is_line = get_record_kind(files.format).unit
     for path in files.paths[:: -(-len(files.paths) // places) or 1]:
         with _open_input(path, files) as (file, whole, _):
             share = max(1, round(places * whole.end / max(1, total)))
@@ -391,7 +391,7 @@ def lines_from_all_over(files: FileInput, places: int, bytes_max: int) -> Iterat
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         for part in parts:
-            if block := next(blocks_of(part, bytes_max), None):
+            if block := next(read_split_blocks(part, bytes_max), None):
                 if not part.is_numbered:
                     lines = line_ends(block.format).count(block.data)
                     first_line = part.start * lines // max(1, len(block.data))

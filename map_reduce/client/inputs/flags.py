@@ -11,18 +11,18 @@ from map_reduce.errors import (
 )
 from map_reduce.files import INPUT_FORMATS, Files
 
-FLAGS_OF_INPUTS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
+INPUT_FLAGS = ("begin", "separator", "header", "skip_lines", "escape", "quotes")
 
 _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
 
 
-def files_of(
+def files_from_flags(
     format: str, paths: Iterable[str], encoding: str, flags: Mapping[str, str | int | None]
 ) -> Files:
     """Return the input of ``map-reduce run``, by the name of its ``--input-format``.
 
     Args:
-        flags: the flags in :data:`FLAGS_OF_INPUTS`, None for those that were not given.
+        flags: the flags in :data:`INPUT_FLAGS`, None for those that were not given.
 
     Raises:
         ConfigError: a flag does not belong to the format.

@@ -20,7 +20,7 @@ from map_reduce.errors import (
     InputMissingError,
     shortened,
 )
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import redact_argument
 
 if TYPE_CHECKING:
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
     from map_reduce.readers.storage import local, patterns
 else:  # only for files
-    glob = Late("glob")
-    local = Late("map_reduce.readers.storage.local")
-    patterns = Late("map_reduce.readers.storage.patterns")
+    glob = LazyModule("glob")
+    local = LazyModule("map_reduce.readers.storage.local")
+    patterns = LazyModule("map_reduce.readers.storage.patterns")
 
 
-def matches(path: str) -> list[str]:
+def expand_pattern(path: str) -> list[str]:
     """Return the file itself if it exists, or else the files that match the pattern, by name and
     without folders.
 
@@ -43,8 +43,8 @@ def matches(path: str) -> list[str]:
     if _exists(path):
         return [path]
     if path.startswith("~") and (expanded := os.path.expanduser(path)) != path:
-        return matches(expanded)
-    if broken := local.broken_address(path):
+        return expand_pattern(expanded)
+    if broken := local.explain_broken_address(path):
         raise InputMissingError(broken)
     quoted = repr(shortened(redact_argument(path), 300))
     where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"

@@ -9,14 +9,14 @@ import os
 import signal
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
-from map_reduce.readers.encoding_detection import LOOK_BYTES, look
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.encoding_detection import DETECTION_BYTES, detect_encoding
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
-from map_reduce.readers.storage.compression import packing_of
-from map_reduce.readers.storage.local import OpenFile, ending_of, last_bytes, unreadable
-from map_reduce.util.lazy import Log
+from map_reduce.readers.storage.compression import detect_packing
+from map_reduce.readers.storage.local import OpenFile, read_tail, tail_checksum, unreadable_error
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
@@ -24,17 +24,17 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     try:
         status = os.fstat(file.fileno())
         size = status.st_size
-        last = last_bytes(file, size)
+        last = read_tail(file, size)
         if size and not last.endswith(b"\n"):
             with contextlib.suppress(OSError):  # local file systems have it wait for a write
                 os.lseek(file.fileno(), size - 1, os.SEEK_HOLE)
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
-            last = last_bytes(file, size)
+            last = read_tail(file, size)
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_error(path, error) from error
     stamp = FileStamp(path, status.st_dev, status.st_ino, size, status.st_mtime_ns)
-    ending = ending_of(last, status)
+    ending = tail_checksum(last, status)
     return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
 
 
@@ -47,24 +47,24 @@ def _last_complete_line(
     If no other program writes to it, its last line is complete as it is. Others write a few
     kilobytes at a time, and so end in the middle of a line.
     """
-    kind = kind_of(format)
+    kind = get_record_kind(format)
     is_written = new_size == size and _has_other_writer(file)
     if not (kind.unit and kind.is_text) or kind.is_scanned or not (new_size > size or is_written):
         return size
-    first = file.read_at(0, LOOK_BYTES)
-    if packing_of(first, path):
+    first = file.read_at(0, DETECTION_BYTES)
+    if detect_packing(first, path):
         return size
-    ends = line_ends(look(first, kind.asked(format), path)[0])
+    ends = line_ends(detect_encoding(first, kind.initial_format(format), path)[0])
     width = len(ends.mark)
     if is_written:
-        start = max(0, size - LOOK_BYTES)
+        start = max(0, size - DETECTION_BYTES)
         start -= start % width
         end = ends.last(file.read_at(start, size - start))
         if end and start + end < size:
             log.info("%s is being written: its last line is not complete, and left out", path)
         return start + end if end else size
     start = size - size % width
-    more = file.read_at(start, min(LOOK_BYTES, new_size - start))
+    more = file.read_at(start, min(DETECTION_BYTES, new_size - start))
     return start + ends.first(more) if ends.first(more) else new_size
 
 

@@ -19,26 +19,24 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.kinds import ItemInput
-from map_reduce.messages import (
-    InlineItems,
-)
+from map_reduce.messages import InlineItems
 from map_reduce.readers.frames import FrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import snapshots
 else:  # only for iterators
-    snapshots = Late("map_reduce.client.inputs.snapshots")
+    snapshots = LazyModule("map_reduce.client.inputs.snapshots")
 
 TASKS_PER_SLOT = 4
 """Tasks for each slot if the input's length is known and its size allows it."""
 
-FEW_CHUNKS = 8
+SINGLE_TASK_CHUNKS = 8
 """Up to this many of the smallest chunks are one task if the items are small."""
 
-FEW_BYTES_MAX = 64 << 10
+SINGLE_TASK_BYTES_MAX = 64 << 10
 """The approximate size limit of such a task."""
 
 CHUNK_BYTES_TARGET = 4 << 20
@@ -54,7 +52,7 @@ _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
 
 
-def lasting(items: Iterable[Any]) -> Iterator[Any]:
+def stable_items(items: Iterable[Any]) -> Iterator[Any]:
     """Yield the same items, none of which changes later.
 
     Raises:
@@ -64,10 +62,10 @@ def lasting(items: Iterable[Any]) -> Iterator[Any]:
     source = iter(items)
     if isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections"):
         return source  # a list or another collection that keeps its items
-    return snapshots.watched(source)
+    return snapshots.snapshot_if_mutated(source)
 
 
-def last_shares(pieces: int, slots: int) -> list[int]:
+def tapered_shares(pieces: int, slots: int) -> list[int]:
     """Return the relative sizes of a job's last splits, about ``pieces`` of them, so that all slots
     end at about the same time."""
     rounds = round(pieces / slots)
@@ -81,7 +79,7 @@ def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
     """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
     have fewer."""
     chunks = max(1, min(slots * TASKS_PER_SLOT, length // items_per_chunk))
-    shares = last_shares(chunks, slots)
+    shares = tapered_shares(chunks, slots)
     total = sum(shares)
     if len(shares) == chunks or length < items_per_chunk * total:
         return [-(-length // chunks)] * chunks
@@ -104,7 +102,7 @@ def item_chunks(
         Exception: any exception that the user's iterable raises.
     """
     take = _batch_reader(items)
-    single_task_items = FEW_CHUNKS * items_per_chunk
+    single_task_items = SINGLE_TASK_CHUNKS * items_per_chunk
     sizes = [items_per_chunk]
     if items.length is not None:
         sizes = chunk_sizes(items.length, slots, items_per_chunk)
@@ -131,10 +129,10 @@ def _extend_if_small(
     first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
     """If the first items are small, return them with the next ones, up to the size of one task."""
-    if len(pickle_items(first, 0, keyed)) * single_task_items > FEW_BYTES_MAX * len(first):
+    if len(pickle_items(first, 0, keyed)) * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))
-    return first.followed_by(more) if isinstance(first, FrameRows) else [*first, *more]
+    return first.extended_by(more) if isinstance(first, FrameRows) else [*first, *more]
 
 
 def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
@@ -148,7 +146,7 @@ def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
             return rows[start : start + count]  # type: ignore[no-any-return]
 
         return next_rows
-    source = iter(items.records) if items.lasts else lasting(items.records)
+    source = iter(items.records) if items.is_stable else stable_items(items.records)
     return lambda count: list(islice(source, count))
 
 

@@ -20,7 +20,7 @@ from map_reduce.client.inputs.reservoir import (
     BYTES_MAX,
     RECORDS_MAX,
     ItemReservoir,
-    Picked,
+    SampledRecord,
     pickled_size,
 )
 from map_reduce.client.inputs.sampling import SampleInput
@@ -29,16 +29,16 @@ from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import InlineItems, Split, UnreadFiles
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import file_splits
     from map_reduce.readers import kinds
 else:  # only for files
-    file_splits = Late("map_reduce.client.inputs.file_splits")
-    kinds = Late("map_reduce.readers.kinds")
+    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+    kinds = LazyModule("map_reduce.readers.kinds")
 
-PLACES, PLACES_MAX = 32, 1024
+POSITIONS_MIN, POSITIONS_MAX = 32, 1024
 """The fewest and the most places in files from which records are taken."""
 
 
@@ -63,14 +63,14 @@ def sample_for_sorting(sources: Sequence[AnyInput | SampleInput]) -> tuple[Split
 
 def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
     if isinstance(source, FileInput):
-        return picked_lines(source)
+        return sample_file_lines(source)
     if isinstance(source, RingInput):
         readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
         return _thin_splits(tuple(readable))
     if isinstance(source, SampleInput):
-        return picked_of_sample(source)
+        return sample_pieces(source)
     if isinstance(source.records, FrameRows):
-        return picked_rows(source.records)
+        return sample_frame_rows(source.records)
     assert isinstance(source.records, ItemReservoir)
     return _to_split(source.records.sample())
 
@@ -80,32 +80,32 @@ def _thin_splits(splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX) ->
     return splits[:: -(-len(splits) // count_max) or 1]
 
 
-def picked_rows(rows: FrameRows) -> tuple[InlineItems]:
+def sample_frame_rows(rows: FrameRows) -> tuple[InlineItems]:
     """Return some rows of a data frame."""
     every = -(-len(rows) // RECORDS_MAX) or 1
     records = [(index, row, "", index) for index, row in rows.sample(every)]
     return _to_split(records[:: -(-pickled_size(records) // BYTES_MAX)])
 
 
-def picked_of_sample(sample: SampleInput) -> tuple[Split, ...]:
+def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     """Return records of a sample, whose pieces already come from all parts of the input."""
     splits: list[Split] = []
-    records: list[Picked] = []
+    records: list[SampledRecord] = []
     for piece in sample.pieces:
         if isinstance(piece, file_splits.TextBlock):
-            records += piece.records(BYTES_MAX // PLACES)
+            records += piece.records(BYTES_MAX // POSITIONS_MIN)
         else:
             splits.append(piece)
     return (*splits, *(_to_split(_thin_records(records)) if records else ()))
 
 
-def picked_lines(files: FileInput) -> tuple[InlineItems]:
+def sample_file_lines(files: FileInput) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are left out, because the job will report them."""
-    records: list[Picked] = []
-    positions, length = _count_positions(files), BYTES_MAX // PLACES
+    records: list[SampledRecord] = []
+    positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
-        for block in file_splits.lines_from_all_over(files, positions, length):
-            records += block.records(length)[:: positions // PLACES]
+        for block in file_splits.sample_blocks(files, positions, length):
+            records += block.records(length)[:: positions // POSITIONS_MIN]
     return _to_split(_thin_records(records))
 
 
@@ -113,17 +113,17 @@ def _count_positions(files: FileInput) -> int:
     """Return from how many places to take records: one for each partition, if places are cheap.
 
     If the input is in the order of its keys, all between two places becomes one partition."""
-    kind = kinds.kind_of(files.format)
+    kind = kinds.get_record_kind(files.format)
     if files.stored or not (kind.is_text and kind.unit):
-        return PLACES
-    return max(PLACES, min(files.size_bytes // PARTITION_INPUT_BYTES, PLACES_MAX))
+        return POSITIONS_MIN
+    return max(POSITIONS_MIN, min(files.size_bytes // PARTITION_INPUT_BYTES, POSITIONS_MAX))
 
 
-def _thin_records(records: list[Picked]) -> list[Picked]:
+def _thin_records(records: list[SampledRecord]) -> list[SampledRecord]:
     records = records[:: -(-len(records) // RECORDS_MAX) or 1]
-    return records[:: min(pickled_size(records) // BYTES_MAX, len(records) // PLACES) or 1]
+    return records[:: min(pickled_size(records) // BYTES_MAX, len(records) // POSITIONS_MIN) or 1]
 
 
-def _to_split(records: list[Picked]) -> tuple[InlineItems]:
+def _to_split(records: list[SampledRecord]) -> tuple[InlineItems]:
     random.Random(_SEED).shuffle(records)
     return (InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, True, picked=True),)

@@ -11,30 +11,25 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.messages import (
-    FileText,
-    Split,
-    TextFormat,
-    UnreadFile,
-)
+from map_reduce.messages import FileText, Split, TextFormat, UnreadFile
 
 
 class ItemInput(msgspec.Struct, frozen=True):
     """Items, or (key, value) pairs if ``keyed``. ``length`` is None if unknown.
 
-    An iterator among them can be read only once. ``lasts``: no item changes once it is yielded.
+    An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
     """
 
     records: Iterable[Any]
     keyed: bool
     length: int | None
-    lasts: bool = False
+    is_stable: bool = False
 
 
 class FileInput(msgspec.Struct, frozen=True):
     """Files, as absolute paths, and how to read them.
 
-    ``may_leave_out``: report unreadable files to the job, instead of failing here. ``unread`` has
+    ``skip_unreadable``: report unreadable files to the job, instead of failing here. ``unread`` has
     those that were found already. ``pipes`` are the paths that can be read only once. For paths
     that are addresses, ``stored`` has all that is known of the file there; such a path is also in
     ``pipes`` if its server cannot send parts of a file.
@@ -42,7 +37,7 @@ class FileInput(msgspec.Struct, frozen=True):
 
     paths: tuple[str, ...]
     format: TextFormat = TextFormat()
-    may_leave_out: bool = False
+    skip_unreadable: bool = False
     unread: tuple[UnreadFile, ...] = ()
     pipes: tuple[str, ...] = ()
     stored: Mapping[str, FileText] = MappingProxyType({})

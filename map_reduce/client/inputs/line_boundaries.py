@@ -22,16 +22,16 @@ from typing import TYPE_CHECKING
 
 from map_reduce.errors import InputChangedError
 from map_reduce.messages import TextFormat
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends, lines_backwards
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.server.configs import processors
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
 if TYPE_CHECKING:
-    from map_reduce.readers.storage.range_reader import StoreFile
+    from map_reduce.readers.storage.range_reader import RemoteFile
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 READ_BYTES = 1 << 18
@@ -45,7 +45,7 @@ BYTES_PER_THREAD_MIN = 4 << 20
 
 
 def line_starts(
-    file: OpenFile | StoreFile,
+    file: OpenFile | RemoteFile,
     path: str,
     size: int,
     shares: Sequence[int],
@@ -73,7 +73,7 @@ def line_starts(
 
 
 def record_starts(
-    file: OpenFile | StoreFile,
+    file: OpenFile | RemoteFile,
     path: str,
     size: int,
     shares: Sequence[int],
@@ -81,7 +81,7 @@ def record_starts(
     start: int,
 ) -> list[tuple[int, int]]:
     """Like :func:`line_starts`, for records of several lines: cuts move to a record's start."""
-    kind, ends = kind_of(format), line_ends(format)
+    kind, ends = get_record_kind(format), line_ends(format)
     cuts = line_cuts(file, path, size, shares, ends, start)
     sign = kind.sign(format)
     counts = _count_marks(file, path, list(pairwise(cuts)), ends, *([sign] if sign else []))
@@ -103,7 +103,7 @@ def record_starts(
 
 
 def _read_lines(
-    file: OpenFile | StoreFile, path: str, start: int, end: int, ends: LineEnds
+    file: OpenFile | RemoteFile, path: str, start: int, end: int, ends: LineEnds
 ) -> Iterator[bytes]:
     """Yield lines with their ends; the first begins at ``start``."""
     rest: list[bytes] = []
@@ -118,7 +118,7 @@ def _read_lines(
 
 
 def line_cuts(
-    file: OpenFile | StoreFile,
+    file: OpenFile | RemoteFile,
     path: str,
     size: int,
     shares: Sequence[int],
@@ -140,7 +140,7 @@ def line_cuts(
 
 
 def _end_of_line(
-    file: OpenFile | StoreFile, path: str, position: int, size: int, ends: LineEnds
+    file: OpenFile | RemoteFile, path: str, position: int, size: int, ends: LineEnds
 ) -> int:
     """Return the end of the line that contains the byte at ``position``."""
     position -= position % len(ends.mark)
@@ -152,7 +152,7 @@ def _end_of_line(
 
 
 def _read_range(
-    file: OpenFile | StoreFile, path: str, start: int, end: int, width: int
+    file: OpenFile | RemoteFile, path: str, start: int, end: int, width: int
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the bytes from ``start`` to ``end`` in pieces with their positions, which are multiples
     of ``width``."""
@@ -169,7 +169,7 @@ def _read_range(
 
 
 def _count_marks(
-    file: OpenFile | StoreFile, path: str, ranges: list[tuple[int, int]], *marks: LineEnds
+    file: OpenFile | RemoteFile, path: str, ranges: list[tuple[int, int]], *marks: LineEnds
 ) -> list[tuple[int, ...]]:
     """Return how often each mark is in each range, reading the file once. Raises the exceptions of
     reading."""

@@ -15,7 +15,7 @@ _ORIGIN = b"\x06origin"
 """That name as pickle and marshal write it, after its length; not as a part of any text."""
 
 
-def needs_numbers(job: Job, pickled: bytes) -> bool:
+def needs_line_numbers(job: Job, pickled: bytes) -> bool:
     """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
 
     They do if its map function uses its first argument, as far as its code tells, if the script's

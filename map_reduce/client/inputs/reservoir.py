@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.inputs.item_splits import lasting
+from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.readers.frames import FrameRows
 
@@ -23,7 +23,7 @@ RECORDS_MAX = 4096
 BYTES_MAX = 1 << 20
 
 
-Picked = tuple[Any, Any, str, int]
+SampledRecord = tuple[Any, Any, str, int]
 """A record's key and value, and the file and number that it comes from."""
 
 
@@ -35,12 +35,12 @@ class ItemReservoir:
 
     def __init__(self, source: ItemInput) -> None:
         self._source = source
-        self._kept: list[tuple[Picked, int]] = []  # with their sizes
+        self._kept: list[tuple[SampledRecord, int]] = []  # with their sizes
         self._kept_bytes = 0
         self._every = 1
 
     def __iter__(self) -> Iterator[Any]:
-        records = lasting(self._source.records)
+        records = stable_items(self._source.records)
         index = 0
         for record in records:
             key, value = record if self._source.keyed else (index, record)
@@ -50,11 +50,11 @@ class ItemReservoir:
             yield from islice(records, every - 1)
             index += every
 
-    def sample(self) -> list[Picked]:
+    def sample(self) -> list[SampledRecord]:
         """Return the records that were kept so far."""
         return [record for record, _ in self._kept]
 
-    def _keep(self, record: Picked) -> None:
+    def _keep(self, record: SampledRecord) -> None:
         size = pickled_size(record)
         self._kept.append((record, size))
         self._kept_bytes += size
@@ -73,10 +73,10 @@ def with_reservoir(source: ItemInput) -> ItemInput:
     """
     if isinstance(source.records, FrameRows):
         return source
-    return msgspec.structs.replace(source, records=ItemReservoir(source), lasts=True)
+    return msgspec.structs.replace(source, records=ItemReservoir(source), is_stable=True)
 
 
-def pickled_size(record: Picked | list[Picked]) -> int:
+def pickled_size(record: SampledRecord | list[SampledRecord]) -> int:
     """Return the size of the record's pickle in bytes, or a guess if it does not pickle."""
     try:
         return len(pickle.dumps(record, pickle.HIGHEST_PROTOCOL))

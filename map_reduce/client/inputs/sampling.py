@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, lasting
+from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_SLOT, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
-from map_reduce.messages import FileText, InlineItems, Split, size_bytes_of
+from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
 from map_reduce.readers.frames import FrameRows
 from map_reduce.shipping.items import pickle_items
-from map_reduce.util.lazy import Late
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import file_splits
     from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.readers import kinds, lines
 else:  # only for files
-    file_splits = Late("map_reduce.client.inputs.file_splits")
-    lines = Late("map_reduce.readers.lines")
-    kinds = Late("map_reduce.readers.kinds")
+    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+    lines = LazyModule("map_reduce.readers.lines")
+    kinds = LazyModule("map_reduce.readers.kinds")
 
 
 PIECES = 8
@@ -57,7 +57,7 @@ class SampleInput(msgspec.Struct, frozen=True):
     text: str
 
 
-def sample_of(
+def sample_inputs(
     sources: Sequence[AnyInput], share: float, slots: int, items_per_chunk: int
 ) -> SampleInput:
     """Return a sample of about ``share`` of each input, within bounds.
@@ -95,7 +95,7 @@ def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
 
 def _sample_ring(source: RingInput, share: float) -> SampleInput:
     splits = source.splits
-    sizes = tuple(map(size_bytes_of, splits))
+    sizes = tuple(map(get_split_bytes, splits))
     numbers = _evenly_spaced(len(splits), min(PIECES, ceil(share * len(splits))))
     taken_bytes = sum(sizes[number] for number in numbers)
     scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
@@ -113,7 +113,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         raise InputTypeError(
             f"a sample from the pipe {source.pipes[0]} would be missing in the job; pass files"
         )
-    plan = file_splits.file_plan(source, slots)
+    plan = file_splits.plan_file_splits(source, slots)
     texts = list(plan.texts())
     wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
     size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
@@ -129,7 +129,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         read_bytes += file_bytes
     scale = plan.total_bytes / read_bytes if read_bytes else 1.0
     description = f"{sample_bytes:,} bytes of {len(blocks)} files"
-    kind = kinds.kind_of(source.format)
+    kind = kinds.get_record_kind(source.format)
     if kind.unit:
         count = sum(
             kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
@@ -138,18 +138,18 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         description = (
             f"{sample_bytes:,} bytes {wording} {count:,} {kind.unit}s from {len(blocks)} places"
         )
-    split_bytes = tuple(map(size_bytes_of, plan.splits))
+    split_bytes = tuple(map(get_split_bytes, plan.splits))
     return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
 
 
 def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     """Return whole lines from the beginning of a split, and their size in the file; None if there
     are none."""
-    blocks = file_splits.blocks_of(split, size)
+    blocks = file_splits.read_split_blocks(split, size)
     block = next(blocks, None)
     if block is None:
         return None
-    if kinds.kind_of(block.format).is_table:
+    if kinds.get_record_kind(block.format).is_table:
         return block, max(1, block.bytes_in)
     if not block.packed:
         last = next(blocks, None)  # the rest of a long line, if the split ends there
@@ -197,7 +197,7 @@ def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int
             run = records[start : min(end, start + size)]
             yield start, run if isinstance(run, FrameRows) else list(run)
         return
-    source = lasting(records)
+    source = stable_items(records)
     position = 0
     for start, end in zip(starts, ends, strict=True):
         length = min(end - start, size)

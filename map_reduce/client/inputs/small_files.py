@@ -25,7 +25,7 @@ FILES_PER_SPLIT_MAX = 500
 Reading so many takes 5 to 10 ms, so a task's half millisecond no longer matters."""
 
 
-def shared(
+def group_small_files(
     sizes: Sequence[int], run_ends: Sequence[int], bytes_max: int, splits_min: int
 ) -> list[range]:
     """Return ranges of neighbours that share a split: all of ``sizes``, in order.

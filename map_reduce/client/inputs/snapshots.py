@@ -6,7 +6,7 @@ groups that end when the next one begins (``itertools.groupby``). Here many item
 they are pickled together, so all of them would look like the last one.
 
 Pickling each item by itself would cost more than everything else that a client does, and most
-iterators never change their items. So the first items decide (:func:`watched`)::
+iterators never change their items. So the first items decide (:func:`snapshot_if_mutated`)::
 
     first items     pickled as they come, and once more when all of them are there
     no difference   the others are taken as they are; one in a few thousand is checked again
@@ -25,19 +25,19 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputTypeError
-from map_reduce.pickling.objects import is_read
+from map_reduce.pickling.objects import is_pickled_as_list
 
-WATCHED = 16
+PROBED_ITEMS = 16
 """The first items are compared with their copies: as many as the smallest chunk has."""
 
-WATCHED_BYTES_MAX = 16 << 20
+PROBED_BYTES_MAX = 16 << 20
 """Fewer items are compared if they are large, but at least two."""
 
 SHARED_BYTES_MAX = 64 << 10
 """If the same object is given several times, unchanged, it could still change later, so it is
 copied each time, unless it is larger than this."""
 
-LOOK_EVERY = 4096
+SPOT_CHECK_EVERY = 4096
 """The number of items between two spot checks."""
 
 _IMMUTABLE = frozenset((str, bytes, int, float, complex, bool, type(None)))
@@ -62,16 +62,16 @@ class _Copy(NamedTuple):
         return now is not None and now.data == self.data
 
 
-def watched(source: Iterator[Any]) -> Iterator[Any]:
+def snapshot_if_mutated(source: Iterator[Any]) -> Iterator[Any]:
     """Yield the items, as copies if the iterator changes them after it has yielded them."""
     items: list[Any] = []
     copies: list[_Copy | None] = []
     size = 0
-    for item in islice(source, WATCHED):
+    for item in islice(source, PROBED_ITEMS):
         items.append(item)
         copies.append(copy := _try_copy(item))
         size += 0 if copy is None else len(copy.data)
-        if size > WATCHED_BYTES_MAX and len(items) > 1:
+        if size > PROBED_BYTES_MAX and len(items) > 1:
             break
     if _changes_items(items, copies):
         yield from map(_snapshot, items, copies)
@@ -110,7 +110,7 @@ def _spot_check(source: Iterator[Any]) -> Iterator[Any]:
                 "it; yield a new object each time, as in yield list(row)"
             )
         yield following
-        yield from islice(source, LOOK_EVERY)
+        yield from islice(source, SPOT_CHECK_EVERY)
 
 
 def _snapshot(item: Any, copy: _Copy | None = None) -> Any:
@@ -149,7 +149,7 @@ class _Pickler(pickle.Pickler):
         return len(self.referred_to) - 1
 
     def reducer_override(self, value: Any) -> Any:
-        if not is_read(type(value)):
+        if not is_pickled_as_list(type(value)):
             return NotImplemented
         self.has_iterators = True
         elements = list(value)

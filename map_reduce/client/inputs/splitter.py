@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from map_reduce.client.inputs.item_splits import FEW_CHUNKS, item_chunks
+from map_reduce.client.inputs.item_splits import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
@@ -23,29 +23,29 @@ from map_reduce.messages import (
     Split,
     UnreadFile,
     UnreadFiles,
-    size_bytes_of,
+    get_split_bytes,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.session.cluster import Access
-from map_reduce.util.lazy import Late
+from map_reduce.session.cluster import Session
+from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs import file_splits, reservoir, table_warnings
     from map_reduce.client.inputs.file_splits import TextBlock
     from map_reduce.client.inputs.sampling import SampleInput
 else:  # only for files, and for jobs that sort
-    reservoir = Late("map_reduce.client.inputs.reservoir")
-    file_splits = Late("map_reduce.client.inputs.file_splits")
-    table_warnings = Late("map_reduce.client.inputs.table_warnings")
+    reservoir = LazyModule("map_reduce.client.inputs.reservoir")
+    file_splits = LazyModule("map_reduce.client.inputs.file_splits")
+    table_warnings = LazyModule("map_reduce.client.inputs.table_warnings")
 
 
-SENT_BYTES_MAX = 64 << 10
+SPEC_INLINE_BYTES_MAX = 64 << 10
 """Data up to this size is sent in a job's specification, more in blocks."""
 
 STAMPS_PER_MESSAGE_MAX = 2_000
 
 
-class Cut(NamedTuple):
+class SplitInput(NamedTuple):
     """An input after splitting. ``readers`` are the nodes that can open its files, if any."""
 
     splits: tuple[Split, ...]
@@ -58,11 +58,11 @@ def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> boo
     if isinstance(source, FileInput):
         return source.size_bytes > file_splits.SPLIT_BYTES_MIN
     if isinstance(source, ItemInput):
-        return (source.length or 0) > FEW_CHUNKS * items_per_chunk
+        return (source.length or 0) > SINGLE_TASK_CHUNKS * items_per_chunk
     return isinstance(source, RingInput) and len(source.splits) > 1
 
 
-class Cutter:
+class InputSplitter:
     """Splits the inputs of one job.
 
     Args:
@@ -74,7 +74,7 @@ class Cutter:
 
     def __init__(
         self,
-        access: Access,
+        access: Session,
         slots: int,
         put: Callable[[bytes], BlockRef],
         check: Callable[[], object],
@@ -106,13 +106,13 @@ class Cutter:
         self._check()
         return RingInput(self._store_files(source))
 
-    def split(self, sources: Iterable[AnyInput | SampleInput]) -> Cut:
+    def split(self, sources: Iterable[AnyInput | SampleInput]) -> SplitInput:
         """Split all inputs, one after another.
 
         Raises InputError, ClusterError, and what ``check`` raises.
         """
         inputs = [self._split_source(source) for source in sources]
-        return Cut(
+        return SplitInput(
             tuple(split for part in inputs for split in part.splits),
             next((part.readers for part in inputs if part.readers), ()),
             sum(part.input_bytes for part in inputs),
@@ -127,7 +127,7 @@ class Cutter:
             chunk.in_block(self._put(chunk.data), lasting=True) for chunk in self._chunks(source)
         )
 
-    def _split_source(self, source: AnyInput | SampleInput) -> Cut:
+    def _split_source(self, source: AnyInput | SampleInput) -> SplitInput:
         if isinstance(source, FileInput):
             return self._split_files(source)
         if isinstance(source, RingInput):
@@ -136,7 +136,7 @@ class Cutter:
             splits = tuple(self._inline_or_store(self._chunks(source)))
         else:
             splits = tuple(self._split_sample(source))
-        return Cut(splits, (), sum(map(size_bytes_of, splits)))
+        return SplitInput(splits, (), sum(map(get_split_bytes, splits)))
 
     def _chunks(self, source: ItemInput) -> Iterator[InlineItems]:
         return item_chunks(source, self._slots, self._access.cluster.items_per_chunk)
@@ -151,7 +151,7 @@ class Cutter:
             size_bytes += len(chunk.data)
             if len(small) == 2:
                 self._access.expect_work()
-            if size_bytes > SENT_BYTES_MAX:
+            if size_bytes > SPEC_INLINE_BYTES_MAX:
                 break
         else:
             yield from small
@@ -168,7 +168,7 @@ class Cutter:
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
         splits: list[Split] = []
         unread: list[UnreadFile] = []
-        for block in file_splits.file_blocks(files, self._slots):
+        for block in file_splits.read_file_blocks(files, self._slots):
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
@@ -179,16 +179,18 @@ class Cutter:
         ref = self._put(block.data)
         return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
 
-    def _split_files(self, files: FileInput) -> Cut:
-        plan = file_splits.file_plan(files, self._slots, numbered=self._numbered)
-        members = self._access.patiently(self._access.members)
-        if all(self._sees(member, plan.stamps) for member in members):
-            return Cut((*plan.splits, *_unread_splits(plan.unread)), members, plan.total_bytes)
+    def _split_files(self, files: FileInput) -> SplitInput:
+        plan = file_splits.plan_file_splits(files, self._slots, numbered=self._numbered)
+        members = self._access.with_retries(self._access.members)
+        if all(self._can_read_files(member, plan.stamps) for member in members):
+            return SplitInput(
+                (*plan.splits, *_unread_splits(plan.unread)), members, plan.total_bytes
+            )
         self._check()
         splits = self._store_files(files)
-        return Cut(splits, (), sum(map(size_bytes_of, splits)))
+        return SplitInput(splits, (), sum(map(get_split_bytes, splits)))
 
-    def _sees(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
+    def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
             try:
@@ -202,7 +204,7 @@ class Cutter:
 
 def _check_table_rows(files: FileInput) -> None:
     if files.format.rows.kind:  # not for plain lines
-        table_warnings.warn_of_odd_rows(files)
+        table_warnings.warn_of_non_data_rows(files)
 
 
 def _unread_splits(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:

@@ -26,7 +26,7 @@ from map_reduce.readers import line_endings
 from map_reduce.readers.storage import local
 
 FILES_MAX = 3
-LOOK_BYTES = 1 << 14
+INSPECTED_BYTES = 1 << 14
 ROWS_COMPARED = 10
 
 # Compiled when they are first used, since few scripts read tables.
@@ -42,7 +42,7 @@ _is_total = partial(
 )
 
 
-def warn_of_odd_rows(files: FileInput) -> None:
+def warn_of_non_data_rows(files: FileInput) -> None:
     """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
     check = {"csv": _check_csv_rows, "json": _check_json_array}.get(files.format.rows.kind)
     if check is None:
@@ -59,7 +59,7 @@ def warn_of_odd_rows(files: FileInput) -> None:
 def _check_json_array(path: str, files: FileInput) -> str:
     """Return the warning about a file whose only line is an array of objects, or ""."""
     with local.open_file(path) as file:
-        data = file.read_at(0, LOOK_BYTES).removeprefix(codecs.BOM_UTF8).strip()
+        data = file.read_at(0, INSPECTED_BYTES).removeprefix(codecs.BOM_UTF8).strip()
     if not re.match(rb"\[\s*\{", data) or b"\n" in data:
         return ""
     return (
@@ -73,10 +73,10 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     status = stat_file(path)
     size = status.st_size
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
-    block = next(file_splits.blocks_of(whole, LOOK_BYTES), None)
+    block = next(file_splits.read_split_blocks(whole, INSPECTED_BYTES), None)
     if block is None:
         return ""
-    numbered = [(number, row) for number, row, *_ in block.records(LOOK_BYTES)]
+    numbered = [(number, row) for number, row, *_ in block.records(INSPECTED_BYTES)]
     if len(numbered) < 3:
         return ""
     rows = [_cells(row) for _, row in numbered]
@@ -164,10 +164,10 @@ def _has_units(first: list[str], others: list[list[str]]) -> bool:
 
 def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     """Return the last row of a file that is longer than its first ``block``."""
-    start = whole.end - LOOK_BYTES
+    start = whole.end - INSPECTED_BYTES
     start -= start % 4  # a character has up to four bytes
     with local.open_file(whole.path) as file:
-        data = file.read_at(start, LOOK_BYTES + 4)
+        data = file.read_at(start, INSPECTED_BYTES + 4)
     cut = line_endings.line_ends(block.format).first(data)
     rows = file_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
         len(data)

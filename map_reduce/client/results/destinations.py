@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.inputs.file_listing import encoded_options, local_path
-from map_reduce.client.results.folder import InFolder
-from map_reduce.client.results.object_store import InStore
+from map_reduce.client.inputs.file_listing import encode_storage_options, local_path
+from map_reduce.client.results.folder import FolderDestination
+from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.user_warnings import warn
 from map_reduce.errors import InputError, OutputError
-from map_reduce.readers.storage.local import broken_address, is_address
-from map_reduce.util.lazy import Late
+from map_reduce.readers.storage.local import explain_broken_address, is_address
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.redaction import redact_address
 from map_reduce.writers.formats import split_format
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from map_reduce.readers.storage import hdfs as storage_hdfs
     from map_reduce.readers.storage import store
 else:  # most results are saved in a folder
-    store = Late("map_reduce.readers.storage.store")
-    storage_hdfs = Late("map_reduce.readers.storage.hdfs")
+    store = LazyModule("map_reduce.readers.storage.store")
+    storage_hdfs = LazyModule("map_reduce.readers.storage.hdfs")
 
 _FORMATS_BY_SUFFIX = {
     "csv": ("csv", "csv-raw"),
@@ -35,7 +35,7 @@ _FORMATS_BY_SUFFIX = {
 """The formats that the name of a file promises."""
 
 
-def place_of(
+def open_destination(
     folder: str | os.PathLike[str], options: Mapping[str, Any] | None = None
 ) -> Destination:
     """Return the destination that a user names.
@@ -47,25 +47,25 @@ def place_of(
         OutputError: results cannot be saved there.
     """
     name = os.fspath(folder)
-    if broken := broken_address(name):
+    if broken := explain_broken_address(name):
         raise OutputError(broken)
     if not is_address(name):
-        return InFolder(Path(name))
+        return FolderDestination(Path(name))
     try:
         path = local_path(name)
     except InputError as error:
         raise OutputError(str(error)) from None
     if not is_address(path):
-        return InFolder(Path(path))
+        return FolderDestination(Path(path))
     if path.partition("://")[0].lower() not in (*store.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
             f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
         )
-    return InStore(path.rstrip("/"), encoded_options(options))
+    return StoreDestination(path.rstrip("/"), encode_storage_options(options))
 
 
-def warn_of_name(folder: str | os.PathLike[str], format: str) -> None:
+def warn_of_misleading_name(folder: str | os.PathLike[str], format: str) -> None:
     """Warn if a folder has the name of a file in another format."""
     name = os.fspath(folder).rstrip("/")
     promised = _FORMATS_BY_SUFFIX.get(name.rpartition(".")[2].lower(), ())

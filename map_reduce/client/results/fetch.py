@@ -14,20 +14,14 @@ from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.client.cluster.poller import JobSource
+from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
 )
-from map_reduce.messages import (
-    BlockRef,
-    JobStatus,
-    OutputPart,
-    PartItems,
-    names,
-)
-from map_reduce.pickling.results import Lists, lists_in
-from map_reduce.session.cluster import Access
+from map_reduce.messages import BlockRef, JobStatus, OutputPart, PartItems, names
+from map_reduce.pickling.results import Lists, read_result_lists
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 
 JOINED_BYTES_MAX = 64 << 10
@@ -36,7 +30,7 @@ JOINED_BYTES_MAX = 64 << 10
 ResultPairs = list[tuple[Any, Any]]
 
 
-def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
+def read_part_lists(part: OutputPart, access: Session, job_id: str) -> Iterator[Lists]:
     """Yield one task's results, at most some tens of thousands at a time.
 
     Raises:
@@ -44,10 +38,10 @@ def lists_of(part: OutputPart, access: Access, job_id: str) -> Iterator[Lists]:
         ClusterError: no node that answers has the results.
     """
     with _open_part(part, access) as file:
-        yield from lists_in(file, job_id, unpickle_next)
+        yield from read_result_lists(file, job_id, unpickle_next)
 
 
-def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
+def fetch_result(ref: BlockRef, path: Path, access: Session) -> Path:
     """Write a part of a job's results to ``path`` and return it.
 
     Raises:
@@ -58,12 +52,12 @@ def fetch_result(ref: BlockRef, path: Path, access: Access) -> Path:
         return access.blocks.fetch(ref, path)
     except BlockMissingError:
         with contextlib.suppress(ClusterError):
-            JobSource(access, names.job_of(ref.name), None).status()
+            JobPoller(access, names.job_of(ref.name), None).status()
         raise
 
 
 @contextlib.contextmanager
-def _open_part(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
+def _open_part(part: OutputPart, access: Session) -> Iterator[BinaryIO]:
     if part.ref is None:
         yield io.BytesIO(part.inline)
         return
@@ -76,14 +70,14 @@ def _open_part(part: OutputPart, access: Access) -> Iterator[BinaryIO]:
         yield file
 
 
-def pieces_of(part: OutputPart, access: Access, job_id: str) -> Iterator[ResultPairs]:
-    """Yield one task's results in batches of pairs. Raises as :func:`lists_of`."""
-    for keys, values in lists_of(part, access, job_id):
+def read_part_pairs(part: OutputPart, access: Session, job_id: str) -> Iterator[ResultPairs]:
+    """Yield one task's results in batches of pairs. Raises as :func:`read_part_lists`."""
+    for keys, values in read_part_lists(part, access, job_id):
         yield list(zip(keys, values, strict=True))
 
 
-def files_of(
-    parts: Iterable[OutputPart], access: Access
+def open_parts(
+    parts: Iterable[OutputPart], access: Session
 ) -> Generator[tuple[BinaryIO, int], None, None]:
     """Yield each part's file, which is open until the next one, and its number of results."""
     for part in parts:
@@ -91,7 +85,7 @@ def files_of(
             yield file, part.records
 
 
-def form_of(status: JobStatus) -> str:
+def saved_format(status: JobStatus) -> str:
     """Return the format in which an ended job's tasks have written its results; "" for pairs."""
     if not status.parts:
         return ""
@@ -99,7 +93,7 @@ def form_of(status: JobStatus) -> str:
     return f"{first.form}.{first.packing}" if first.packing else first.form
 
 
-def splits_of(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
+def parts_to_splits(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
     """Return the parts as the input of another job, in order: a split for each block, and one for
     neighbours that are small enough to be sent with the job."""
     splits: list[PartItems] = []

@@ -12,22 +12,22 @@ from pathlib import Path
 from typing import BinaryIO
 
 from map_reduce.client.results.publishing import (
-    NOTE,
+    MANIFEST,
     already_saving_error,
     is_file_error,
     not_empty_error,
     parse_manifest,
 )
 from map_reduce.errors import OutputError
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 _LEFTOVER = re.compile(r"part-\d{5,}(\.\w+)+|\..+\.unfinished", re.DOTALL)
 
 
-class InFolder:
+class FolderDestination:
     """A folder of this machine; it is made if missing."""
 
     def __init__(self, path: Path) -> None:
@@ -46,17 +46,17 @@ class InFolder:
         with self._translating_errors():
             self._path.mkdir(parents=True, exist_ok=True)
             names = set(os.listdir(self._path))
-            if NOTE in names:
+            if MANIFEST in names:
                 with self._locked_manifest() as manifest:
                     leftovers = parse_manifest(manifest.read()) & names
                     leftovers |= {name for name in names if _LEFTOVER.fullmatch(name)}
-                    self._delete([*leftovers, NOTE])
+                    self._delete([*leftovers, MANIFEST])
             elif any(name[0] == "." and _LEFTOVER.fullmatch(name) for name in names):
                 self._delete(filter(_LEFTOVER.fullmatch, names))  # earlier releases had no manifest
             if leftovers := set(os.listdir(self._path)):
                 raise not_empty_error(self, min(leftovers))
 
-    def __enter__(self) -> InFolder:
+    def __enter__(self) -> FolderDestination:
         self.check()
         with self._translating_errors():
             self._manifest = self._cleanup.enter_context(self._locked_manifest())
@@ -67,7 +67,7 @@ class InFolder:
             if not self._is_published:
                 self._delete(self._names)
                 self._delete(self._unfinished(name).name for name in self._names)
-            self._delete([NOTE])
+            self._delete([MANIFEST])
 
     def new(self, name: str) -> Path:
         """Create a hidden file that will get this name, and return its path."""
@@ -106,7 +106,7 @@ class InFolder:
     @contextlib.contextmanager
     def _locked_manifest(self) -> Iterator[BinaryIO]:
         """Lock the manifest and yield it. Raises OutputError if another program saves there."""
-        with open(self._path / NOTE, "a+b") as manifest:
+        with open(self._path / MANIFEST, "a+b") as manifest:
             try:
                 fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.results.publishing import (
-    NOTE,
+    MANIFEST,
     already_saving_error,
     is_file_error,
     not_empty_error,
@@ -20,7 +20,7 @@ from map_reduce.client.results.publishing import (
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
-from map_reduce.util.lazy import Late, Log
+from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.util.redaction import redact_address
 
 if TYPE_CHECKING:
@@ -29,15 +29,19 @@ if TYPE_CHECKING:
 
     from map_reduce.readers.storage import hdfs, remote, store_errors
 else:  # most results are saved in a folder
-    shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
-    remote = Late("map_reduce.readers.storage.remote")
-    store_errors = Late("map_reduce.readers.storage.store_errors")
-    hdfs = Late("map_reduce.readers.storage.hdfs")
+    shutil, tempfile, futures = (
+        LazyModule("shutil"),
+        LazyModule("tempfile"),
+        LazyModule("concurrent.futures"),
+    )
+    remote = LazyModule("map_reduce.readers.storage.remote")
+    store_errors = LazyModule("map_reduce.readers.storage.store_errors")
+    hdfs = LazyModule("map_reduce.readers.storage.hdfs")
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
-AT_ONCE = 8
+UPLOAD_THREADS = 8
 
 
 PIECE_BYTES = 8 << 20
@@ -47,22 +51,22 @@ PIECES_MAX = 9_000
 """The most pieces of one upload. S3 allows a few more; Google Cloud Storage has no limit."""
 
 
-STILL_S = 5.0
+ABANDONED_AFTER_S = 5.0
 """If files were getting their names, and nothing changes for this long, the program that saved them
 has ended: giving a name takes one request."""
 
 
-class InStore:
+class StoreDestination:
     """A place in a store. Uploaded files can be seen there only after they are published."""
 
     def __init__(self, address: str, options: str) -> None:
         self._address = address
         self._display_name = redact_address(address)
         self._format_error = partial(
-            store_errors.explained, storage=Storage(options=options), address=address
+            store_errors.describe_store_error, storage=Storage(options=options), address=address
         )
         try:
-            store = remote.store_of(address, Storage(options=options))
+            store = remote.open_store(address, Storage(options=options))
         except InputError as error:
             raise OutputError(str(error)) from None
         self._store = store
@@ -82,21 +86,21 @@ class InStore:
         """Check that the place is empty, after deleting the files of an interrupted save."""
         with self._translating_errors():
             sizes = self._sizes()
-            if NOTE in sizes:
-                time.sleep(STILL_S)  # there is no way to ask the program that saves there
+            if MANIFEST in sizes:
+                time.sleep(ABANDONED_AFTER_S)  # there is no way to ask the program that saves there
                 if self._sizes() != sizes:
                     raise already_saving_error(self)
-                leftovers = parse_manifest(self._files.cat_file(self._key(NOTE)))
-                self._delete([*(leftovers & sizes.keys()), NOTE])
+                leftovers = parse_manifest(self._files.cat_file(self._key(MANIFEST)))
+                self._delete([*(leftovers & sizes.keys()), MANIFEST])
                 sizes = self._sizes()
             if sizes:
                 raise not_empty_error(self, min(sizes))
 
-    def __enter__(self) -> InStore:
+    def __enter__(self) -> StoreDestination:
         self.check()
         folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
         self._folder = Path(self._cleanup.enter_context(folder))
-        threads = futures.ThreadPoolExecutor(AT_ONCE, "map-reduce-save")
+        threads = futures.ThreadPoolExecutor(UPLOAD_THREADS, "map-reduce-save")
         self._threads = self._cleanup.enter_context(threads)
         return self
 
@@ -112,7 +116,7 @@ class InStore:
                     if succeeded and name not in self._committed:
                         upload.result().discard()
                 if self._is_publishing:
-                    self._delete(self._sizes().keys() & {*self._written, NOTE})
+                    self._delete(self._sizes().keys() & {*self._written, MANIFEST})
             except Exception as cleanup_error:  # noqa: BLE001  the next save there tries again
                 log.warning(
                     "the incomplete results in %s could not be deleted: %s",
@@ -139,11 +143,11 @@ class InStore:
             if self._sizes():  # since the first check
                 raise already_saving_error(self)
             self._is_publishing = True
-            self._files.pipe_file(self._key(NOTE), json.dumps([*self._uploads]).encode())
+            self._files.pipe_file(self._key(MANIFEST), json.dumps([*self._uploads]).encode())
             for _ in self._threads.map(self._commit, self._uploads):
                 pass
             self._is_published = True
-            self._delete([NOTE, *filter(hdfs.is_unfinished, self._list_all())])
+            self._delete([MANIFEST, *filter(hdfs.is_unfinished, self._list_all())])
         return [f"{self._address}/{name}" for name in self._uploads]
 
     def _key(self, name: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from map_reduce.errors import OutputError
 
-NOTE = ".saving"
+MANIFEST = ".saving"
 """The name of the manifest."""
 
 

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from map_reduce.client.monitor import JobMonitor
-from map_reduce.client.results.fetch import ResultPairs, files_of, form_of, pieces_of
+from map_reduce.client.results.fetch import ResultPairs, open_parts, read_part_pairs, saved_format
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import JobStatus, OutputPart
 from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
-from map_reduce.pickling.results import are_plain, dict_from, dict_in
-from map_reduce.session.cluster import Access
+from map_reduce.pickling.results import are_plain, load_result_dict, read_result_dict
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 
 PREVIEW_BYTES_MAX = 1 << 20
@@ -22,7 +22,7 @@ PREVIEW_BYTES_MAX = 1 << 20
 class ResultReader:
     """Reads the results of one job. Each method takes the job's final status."""
 
-    def __init__(self, access: Access, job_id: str, monitor: JobMonitor) -> None:
+    def __init__(self, access: Session, job_id: str, monitor: JobMonitor) -> None:
         self._access = access
         self._job_id = job_id
         self._monitor = monitor
@@ -40,33 +40,33 @@ class ResultReader:
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
         """Yield, for each part, an iterator over its batches of (key, value) pairs."""
         for part in self.parts(status):
-            yield pieces_of(part, self._access, self._job_id)
+            yield read_part_pairs(part, self._access, self._job_id)
 
     def preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
         """Return the first results, or none if much would have to be fetched for them."""
         part = next((part for part in status.parts if part.records), None)
-        if part is None or form_of(status):
+        if part is None or saved_format(status):
             return ()
         if part.ref and part.ref.size_bytes > PREVIEW_BYTES_MAX:
             return ()
-        return next(pieces_of(part, self._access, self._job_id), [])
+        return next(read_part_pairs(part, self._access, self._job_id), [])
 
     def read_dict(self, status: JobStatus) -> dict[Any, Any]:
         """Return all results. Raises UserCodeError if they do not unpickle in this process."""
-        with contextlib.closing(files_of(self.parts(status), self._access)) as files:
-            return dict_in(files, self._job_id, unpickle_next)
+        with contextlib.closing(open_parts(self.parts(status), self._access)) as files:
+            return read_result_dict(files, self._job_id, unpickle_next)
 
     def read_broadcast(self, status: JobStatus) -> Broadcast | BroadcastDict:
         """Return all results as a mapping that is cheap to send to workers."""
-        with contextlib.closing(files_of(self.parts(status), self._access)) as files:
+        with contextlib.closing(open_parts(self.parts(status), self._access)) as files:
             parts = [(file.read(), records) for file, records in files]
         if all(are_plain(data) for data, _ in parts):
             return Broadcast(parts, self._job_id)
-        return BroadcastDict(dict_from(parts, self._job_id, unpickle_next))
+        return BroadcastDict(load_result_dict(parts, self._job_id, unpickle_next))
 
     def check_has_pairs(self, status: JobStatus) -> None:
         """Raise JobError if the tasks have written files instead of pairs."""
-        if saved_as := form_of(status):
+        if saved_as := saved_format(status):
             raise JobError(
                 f"the tasks of job {self._job_id} have written its results as {saved_as} files, "
                 "because of save_as: fetch them with save(folder), or start it without save_as"
@@ -74,7 +74,7 @@ class ResultReader:
 
     def check_files_match(self, status: JobStatus, format: str, *, by_key: bool) -> None:
         """Raise ConfigError if the files that the tasks have written are not those asked for."""
-        saved_as = form_of(status)
+        saved_as = saved_format(status)
         if by_key:
             raise ConfigError(
                 f"job {self._job_id} has save_as, so its tasks have already written its files, and "

@@ -20,18 +20,22 @@ from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
-from map_reduce.session.cluster import Access
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
-from map_reduce.util.lazy import Late
-from map_reduce.writers.compressors import packer
-from map_reduce.writers.formats import split_format, unfit
-from map_reduce.writers.text import encoded, line_of
+from map_reduce.util.lazy import LazyModule
+from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.formats import split_format, unwritable_error
+from map_reduce.writers.text import encode_lines, line_formatter
 
 if TYPE_CHECKING:
     import shutil
 
 else:  # most results are saved in a folder
-    shutil, tempfile, futures = Late("shutil"), Late("tempfile"), Late("concurrent.futures")
+    shutil, tempfile, futures = (
+        LazyModule("shutil"),
+        LazyModule("tempfile"),
+        LazyModule("concurrent.futures"),
+    )
 
 
 _SUFFIXES = {"jsonl": "jsonl", "text": "txt", "csv": "csv", "csv-raw": "csv", "lines": "txt"}
@@ -113,8 +117,8 @@ def _write_by_key(
     return paths
 
 
-def save_written(
-    parts: Iterable[OutputPart], destination: Destination, format: str, access: Access
+def save_task_files(
+    parts: Iterable[OutputPart], destination: Destination, format: str, access: Session
 ) -> list[Any]:
     """Fetch each part into its own file; the parts are already in this format.
 
@@ -136,7 +140,7 @@ def save_written(
 
 
 def _fetch_parts(
-    parts: Iterable[OutputPart], destination: Destination, format: str, access: Access
+    parts: Iterable[OutputPart], destination: Destination, format: str, access: Session
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is fetched when it is asked for."""
     for number, part in enumerate(parts):
@@ -146,7 +150,7 @@ def _fetch_parts(
         yield name, path
 
 
-def _fetch_part(part: OutputPart, path: Path, access: Access) -> None:
+def _fetch_part(part: OutputPart, path: Path, access: Session) -> None:
     path.write_bytes(part.inline)
     if part.ref is not None:
         own = path.stat()
@@ -202,7 +206,7 @@ def _compress(path: Path, packing: str) -> None:
     if not packing:
         return
     packed = path.with_name(f".{path.name}.packed.unfinished")
-    pack = packer(packing)
+    pack = make_compressor(packing)
     try:
         with open(path, "rb") as source, open(packed, "wb") as file:
             while data := source.read(1 << 20):
@@ -214,14 +218,14 @@ def _compress(path: Path, packing: str) -> None:
 
 
 def _convert_to_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import table_of
+    from map_reduce.writers.arrow import build_table
     from map_reduce.writers.parquet import write_parquet
 
     def tables(path: Path) -> Iterator[Any]:
         with open(path, "rb") as file:
             while file.peek(1):
                 pairs = unpickle_next(file)
-                yield table_of([key for key, _ in pairs], [value for _, value in pairs])
+                yield build_table([key for key, _ in pairs], [value for _, value in pairs])
 
     for _, path in written:
         converted = path.with_name(f".{path.name}.parquet.unfinished")
@@ -234,17 +238,17 @@ def _convert_to_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path
 
 
 def _align_columns(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.parquet import align
+    from map_reduce.writers.parquet import align_schemas
 
-    align([path for _, path in written])
+    align_schemas([path for _, path in written])
     return written
 
 
 def _encoder(form: str) -> Callable[[ResultPairs], bytes]:
     if form in ("pickle", "parquet"):  # Parquet files are made from pickles
         return _pickle_pairs
-    line = line_of(form)
-    return lambda pairs: encoded([line(key, value) for key, value in pairs])
+    line = line_formatter(form)
+    return lambda pairs: encode_lines([line(key, value) for key, value in pairs])
 
 
 def _pickle_pairs(pairs: ResultPairs) -> bytes:
@@ -254,7 +258,9 @@ def _pickle_pairs(pairs: ResultPairs) -> bytes:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
         key, value = next((pair for pair in pairs if not _can_pickle(pair)), pairs[0])
-        raise unfit("a pickle", key, value, f"{type(error).__name__}: {error}") from error
+        raise unwritable_error(
+            "a pickle", key, value, f"{type(error).__name__}: {error}"
+        ) from error
 
 
 def _can_pickle(pair: Any) -> bool:

@@ -22,12 +22,12 @@ from itertools import repeat
 from typing import Any
 
 from map_reduce import maps
-from map_reduce.execution.batches import Lump
+from map_reduce.execution.batches import TextChunk
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.collectors.contract import RestartNeeded
 from map_reduce.execution.map.collectors.sums import SumTableCollector
-from map_reduce.execution.map.counting import Ones
-from map_reduce.execution.progress import Stretch, Tracker
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.progress import BatchProgress, ProgressTracker
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.shuffle.tables import SumTable
 from map_reduce.messages.work import HEAVY_S
@@ -36,7 +36,7 @@ from map_reduce.util.native import compiled, lines_of
 LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """How many lines are counted between two checks of memory."""
 
-RARE = 16
+RARE_LINE_RATIO = 16
 """A text is rare if at most one in this many lines has it."""
 
 FIELD_MAX = 1 << 30
@@ -58,15 +58,15 @@ class TextCounter:
         functions: LoadedFunctions,
         collector: SumTableCollector,
         spiller: Spiller,
-        tracker: Tracker,
+        tracker: ProgressTracker,
     ) -> None:
         self.records = self.bytes_in = 0
-        self._function = own_map(functions)
+        self._function = unwrap_map(functions)
         self._collector = collector
-        self._pace = spiller.pace(LINES_AT_FIRST, LINES_PER_CHECK_MAX)
+        self._sizer = spiller.sizer(LINES_AT_FIRST, LINES_PER_CHECK_MAX)
         self._tracker = tracker
 
-    def run(self, chunks: Iterator[Lump | None]) -> None:
+    def run(self, chunks: Iterator[TextChunk | None]) -> None:
         """Add all of the text to the collector.
 
         Raises:
@@ -75,8 +75,8 @@ class TextCounter:
             OSError: data that does not fit in memory cannot be written to disk.
         """
         function, table = self._function, self._collector.table
-        matching = Matching(function.pattern) if type(function) is maps.Matches else None
-        add = adder(function, table) if matching is None else None
+        matching = LinePrefilter(function.pattern) if type(function) is maps.Matches else None
+        add = choose_text_adder(function, table) if matching is None else None
         for chunk in chunks:
             if chunk is None:
                 raise RestartNeeded
@@ -87,10 +87,10 @@ class TextCounter:
             self._enter(chunk, [])
             self.records += chunk.lines
             self.bytes_in = chunk.bytes_in
-            if self._pace.look(chunk.lines):
+            if self._sizer.advance(chunk.lines):
                 self._collector.spill()
 
-    def _add_matching(self, matching: Matching, chunk: Lump, table: SumTable) -> None:
+    def _add_matching(self, matching: LinePrefilter, chunk: TextChunk, table: SumTable) -> None:
         try:
             lines = matching.lines(chunk.data, chunk.lines)
         except UnicodeDecodeError as error:
@@ -102,7 +102,7 @@ class TextCounter:
         if not isinstance(added, int) or time.monotonic() - start_s > heavy_s:
             raise RestartNeeded  # in the map loop, slow records can be given to others
 
-    def _enter(self, chunk: Lump, lines: list[str]) -> Iterator[str]:
+    def _enter(self, chunk: TextChunk, lines: list[str]) -> Iterator[str]:
         """Yield these lines of a chunk one by one, so that other threads can see the progress."""
 
         def name(index: int) -> str:
@@ -111,30 +111,30 @@ class TextCounter:
 
         rest = iter(lines)
         progress = self.records, chunk.lines, rest, name, self.bytes_in, chunk.bytes_in
-        self._tracker.enter(Stretch(*progress))
+        self._tracker.enter(BatchProgress(*progress))
         return rest
 
 
-def own_map(functions: LoadedFunctions) -> Any:
+def unwrap_map(functions: LoadedFunctions) -> Any:
     """The map function as the user passed it."""
     function = functions.map
-    return function.map if isinstance(function, Ones) else function
+    return function.map if isinstance(function, CountingMap) else function
 
 
-def is_ready_made(functions: LoadedFunctions) -> bool:
+def has_text_fast_path(functions: LoadedFunctions) -> bool:
     """Whether there is a faster way for this map function. Only for jobs that do not sort."""
-    function = own_map(functions)
+    function = unwrap_map(functions)
     if compiled is None or functions.sorts:
         return False
     if type(function) is maps.Fields:
         counts = function.value is None or function.is_number
         numbers = all(type(field) is int and 0 < field <= FIELD_MAX for field in function.all)
-        return function.is_one and counts and numbers
+        return function.is_single and counts and numbers
     known = maps.words, maps.lower_words, maps.lines
     return type(function) is maps.Matches or any(function is each for each in known)
 
 
-def adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
+def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
     """A function that adds what a map function finds in lines to the table; False: it cannot."""
     assert compiled is not None
     add_words, add_fields, native_table = compiled.add_words, compiled.add_fields, table.table
@@ -148,12 +148,12 @@ def adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
     return lambda data: add_fields(native_table, data, field, separator, number)
 
 
-class Matching:
+class LinePrefilter:
     """Finds the lines in which a pattern can match."""
 
     def __init__(self, pattern: re.Pattern[str]) -> None:
         self.search = pattern.search
-        self._literal = literal_of(pattern)
+        self._literal = required_literal(pattern)
 
     def lines(self, data: bytes, count: int) -> list[str]:
         """Those of ``count`` lines that have the pattern's literal part, if they are few; otherwise
@@ -168,7 +168,7 @@ class Matching:
         if not data.isascii():
             data.decode()
         found: list[str] = []
-        left = count // RARE + 1
+        left = count // RARE_LINE_RATIO + 1
         assert compiled is not None
         find = compiled.find
         index = find(data, literal, 0)
@@ -183,7 +183,7 @@ class Matching:
         return found
 
 
-def literal_of(pattern: re.Pattern[str]) -> bytes:
+def required_literal(pattern: re.Pattern[str]) -> bytes:
     """The longest text that every match of the pattern contains; b"" if none is known."""
     if pattern.flags & re.IGNORECASE:
         return b""

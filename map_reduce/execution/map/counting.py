@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-class Ones:
+class CountingMap:
     """A map function that replaces all values by 1, so that adding them up counts them."""
 
     def __init__(self, map: Callable[[Any, Any], Any]) -> None:

@@ -15,12 +15,18 @@ from typing import Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.batches import Batch, is_numbered, key_of, name_of, origin_of
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Spot, Stopped
-from map_reduce.execution.progress import Stretch, TakeNote, Tracker
-from map_reduce.execution.shuffle.memory import Pace
-from map_reduce.execution.work_stealing import Remainder
+from map_reduce.execution.batches import (
+    Batch,
+    describe_record,
+    is_numbered,
+    record_key,
+    record_origin,
+)
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.progress import BatchProgress, ProgressTracker, TraceRecord
+from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split
 
 _NO_BATCH = Batch([], [], [], 0)
@@ -39,7 +45,11 @@ class SplitCursor:
     """
 
     def __init__(
-        self, split: Split, batches: Iterator[Batch], tracker: Tracker, note: TakeNote | None
+        self,
+        split: Split,
+        batches: Iterator[Batch],
+        tracker: ProgressTracker,
+        note: TraceRecord | None,
     ) -> None:
         self.batch = _NO_BATCH
         self.records = 0
@@ -49,34 +59,36 @@ class SplitCursor:
         self._tracker = tracker
         self._note = note
 
-    def read(self, pace: Pace) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
+    def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
         """Yield the arguments of map for each batch: an iterator of keys, and one of values.
 
         Args:
-            pace: gives the most records of each batch.
+            sizer: gives the most records of each batch.
 
         Raises:
             InputError: the split cannot be read.
             BatchEndedEarly: the caller has not taken all records of a batch.
         """
-        extent = self._tracker.extent
+        window = self._tracker.window
         self._clear_note()
-        for part in extent.parts(self._batches, pace):
+        for part in window.parts(self._batches, sizer):
             batch, values = part.batch, iter(part.batch.values)
-            remainder = Remainder(values)
-            if not extent.enter(part, remainder):
+            remainder = RemainingRecords(values)
+            if not window.enter(part, remainder):
                 break
             self.batch, keys = batch, self._keys(batch)
-            name = partial(name_of, self._split, batch, at_once=True)
+            name = partial(describe_record, self._split, batch, without_reading=True)
             sizes = self.bytes_in, batch.bytes_in
-            self._tracker.enter(Stretch(self.records, len(batch.values), remainder, name, *sizes))
+            self._tracker.enter(
+                BatchProgress(self.records, len(batch.values), remainder, name, *sizes)
+            )
             yield keys, values
             self._clear_note()
-            given_back, self.bytes_in = extent.leave()
+            given_back, self.bytes_in = window.leave()
             if length_hint(keys) > given_back:
                 raise BatchEndedEarly
             self.records += len(batch.values) - given_back
-        extent.close()
+        window.close()
         self.batch = _NO_BATCH
 
     def _clear_note(self) -> None:
@@ -98,11 +110,11 @@ class SplitCursor:
 
     def name(self) -> str:
         """Describe the current record's place, such as "line 17 of a.txt"."""
-        return name_of(self._split, self.batch, self._index())
+        return describe_record(self._split, self.batch, self._index())
 
     def origin(self) -> Origin | None:
         """Return the origin of the current record, or None if there is none."""
-        return origin_of(self._split, self.batch, self._index()) if self.batch.values else None
+        return record_origin(self._split, self.batch, self._index()) if self.batch.values else None
 
     def failure(
         self,
@@ -110,21 +122,21 @@ class SplitCursor:
         headline: str = "",
         original: BaseException | None = None,
         detail: str = "",
-    ) -> Stopped:
+    ) -> UserCodeFailure:
         """Return a failure at the current record. ``detail`` is appended to its place."""
         batch = self.batch
         if not batch.values:
-            return Stopped(kind, f"in map{detail}", headline, original)
+            return UserCodeFailure(kind, f"in map{detail}", headline, original)
         index, name = self._index(), self.name()
-        record = shown(batch.values[index])
-        call = key_of(self._split, batch, index), batch.values[index]
+        record = format_value(batch.values[index])
+        call = record_key(self._split, batch, index), batch.values[index]
         has_number = batch.unit if batch.path else isinstance(batch.keys, range)
         where = f"in map, at {name}{' (counted from 0)' if has_number else ''}: {record}{detail}"
-        location = Spot("map", self.position, name, record, call)
-        return Stopped(kind, where, headline, original, spot=location)
+        location = RecordLocation("map", self.position, name, record, call)
+        return UserCodeFailure(kind, where, headline, original, location=location)
 
     def _index(self) -> int:
-        return max(0, self._tracker.extent.position())
+        return max(0, self._tracker.window.position())
 
 
 class BatchEndedEarly(Exception):

@@ -6,10 +6,10 @@ import re
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError, MapError
-from map_reduce.execution.error_text import frames_of, shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.error_text import format_value, user_frames
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.shuffle.key_errors import method_of
+from map_reduce.execution.shuffle.key_errors import find_key_method
 
 PAIR_TYPES = (tuple, list)
 """The types of pairs. A str, set or dict with two items would unpack, but is a mistake."""
@@ -24,7 +24,7 @@ _STOP_ITERATION = (
 _NOT_ITERABLE = re.compile(r"^'(.+)' object is not iterable$")
 
 
-def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) -> Stopped:
+def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) -> UserCodeFailure:
     """Return the reason why mapping the current record has ended with ``error``.
 
     Args:
@@ -36,25 +36,25 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
     if isinstance(error, StopIteration):
         return cursor.failure(MapError, _STOP_ITERATION, error)
     not_iterable = _NOT_ITERABLE.match(str(error)) if isinstance(error, TypeError) else None
-    if not_iterable and not frames_of(error.__traceback__):
+    if not_iterable and not user_frames(error.__traceback__):
         return cursor.failure(BadPairError, _explain_bad_result(not_iterable[1], cursor.name()))
-    method = method_of(error)
+    method = find_key_method(error)
     return cursor.failure(MapError, original=error, detail="" if method is None else f", {method}")
 
 
-def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> Stopped | None:
+def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserCodeFailure | None:
     """Return what is wrong with a pair, or None if nothing is."""
     if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
         return cursor.failure(BadPairError, _explain_bad_pair(pair))
     key = pair[0]
     if isinstance(error, BadKeyError):
-        headline = f"the key {shown(key)} cannot be used for grouping: {error}"
+        headline = f"the key {format_value(key)} cannot be used for grouping: {error}"
         return cursor.failure(BadKeyError, headline)
     try:
         hash(key)
     except Exception as unhashable:  # noqa: BLE001  a user's __hash__ can raise anything
         # Keep the error if it shows the user's lines, or that the node lacks a package.
-        is_kept = method_of(unhashable) or isinstance(unhashable, ImportError)
+        is_kept = find_key_method(unhashable) or isinstance(unhashable, ImportError)
         return cursor.failure(
             BadKeyError, _explain_bad_key(key, unhashable), unhashable if is_kept else None
         )
@@ -66,7 +66,7 @@ def _explain_bad_pair(result: Any) -> str:
     if isinstance(result, tuple | list):
         kind += f" and length {len(result)}"
     return (
-        f"map returned {shown(result)}, of type {kind}, instead of a (key, value) "
+        f"map returned {format_value(result)}, of type {kind}, instead of a (key, value) "
         "pair; return a list of pairs, as in [(key, value)], or yield pairs"
     )
 
@@ -94,6 +94,6 @@ def _explain_bad_key(key: Any, error: Exception) -> str:
     }
     instead = advice.get(kind, "use a str, a number or a tuple")
     return (
-        f"the key {shown(key)}, of type {kind.__name__}, cannot be used for grouping: "
+        f"the key {format_value(key)}, of type {kind.__name__}, cannot be used for grouping: "
         f"{error}; {instead}"
     )

@@ -21,7 +21,7 @@ from itertools import chain, islice
 from typing import Any
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
@@ -30,8 +30,8 @@ from map_reduce.execution.map.collectors.contract import (
 )
 from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
-from map_reduce.execution.progress import Tracker, nowhere
-from map_reduce.execution.shuffle.memory import Pace
+from map_reduce.execution.progress import ProgressTracker, return_none
+from map_reduce.execution.shuffle.memory import BatchSizer
 
 BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
 """How many records are mapped between two checks of memory."""
@@ -55,7 +55,7 @@ class Mapper:
         cursor: SplitCursor,
         collector: Collector,
         context: CollectorContext,
-        tracker: Tracker,
+        tracker: ProgressTracker,
     ) -> None:
         self._function = function
         self._end = end
@@ -63,8 +63,8 @@ class Mapper:
         self._collector = collector
         self._changes = context.changes
         self._tracker = tracker
-        self._batch_pace = context.spiller.pace(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
-        self._chunk_pace = context.spiller.pace(CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX)
+        self._batch_sizer = context.spiller.sizer(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
+        self._chunk_sizer = context.spiller.sizer(CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX)
 
     def run(self) -> EncodedSegments:
         """Map all records, and return the task's output.
@@ -77,9 +77,9 @@ class Mapper:
         cursor = self._cursor
         self._tracker.origin = cursor.origin
         try:
-            for keys, records in cursor.read(self._batch_pace):
+            for keys, records in cursor.read(self._batch_sizer):
                 self._map_batch(keys, records)
-                self._checkpoint(self._batch_pace, len(cursor.batch.values), new_pairs=0)
+                self._checkpoint(self._batch_sizer, len(cursor.batch.values), new_pairs=0)
         except BatchEndedEarly:
             raise self._failure(StopIteration()) from None
         try:
@@ -87,7 +87,7 @@ class Mapper:
         except BaseException as error:
             raise self._failure(error) from error
         self._add_stream(last_pairs)
-        self._tracker.origin = nowhere
+        self._tracker.origin = return_none
         self._changes.check()
         return self._collector.finish()
 
@@ -107,9 +107,9 @@ class Mapper:
         self._add_stream(chain(rest, chain.from_iterable(map(function, keys, records))))
 
     def _add_stream(self, pairs: Iterator[Any]) -> None:
-        pace = self._chunk_pace
-        while count := self._add_chunk(pairs, pace.now):
-            self._checkpoint(pace, count, new_pairs=count)
+        sizer = self._chunk_sizer
+        while count := self._add_chunk(pairs, sizer.size):
+            self._checkpoint(sizer, count, new_pairs=count)
 
     def _add_chunk(self, pairs: Iterator[Any], most: int) -> int:
         """Add up to ``most`` pairs. Returns their number, or ``most`` if they were not counted."""
@@ -127,12 +127,12 @@ class Mapper:
             raise self._failure(error, pair) from error
         return 0 if pair is NO_PAIR else most
 
-    def _checkpoint(self, pace: Pace, done: int, new_pairs: int) -> None:
+    def _checkpoint(self, sizer: BatchSizer, done: int, new_pairs: int) -> None:
         """Let the collector optimize, and spill if memory is short."""
-        self._tracker.origin = nowhere  # a combiner's values are from several records
+        self._tracker.origin = return_none  # a combiner's values are from several records
         self._collector = self._collector.optimize(new_pairs)
-        if pace.look(done):
-            with self._tracker.extent.paused():  # otherwise the current record would look slow
+        if sizer.advance(done):
+            with self._tracker.window.paused():  # otherwise the current record would look slow
                 self._collector = self._collector.spill()
         self._tracker.origin = self._cursor.origin
 
@@ -142,7 +142,7 @@ class Mapper:
         Raises:
             RestartNeeded: an earlier record has an unusable key, and is the one to report.
         """
-        if isinstance(error, Stopped | RestartNeeded):
+        if isinstance(error, UserCodeFailure | RestartNeeded):
             raise error
         if isinstance(error, Exception) and not isinstance(error, MemoryError):
             self._collector = self._collector.optimize(0)

@@ -30,13 +30,13 @@ from contextlib import contextmanager
 from itertools import accumulate, islice, zip_longest
 from typing import Any
 
-from map_reduce.counters import Begun, PerTask
+from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.error_text import shown
+from map_reduce.execution.error_text import format_value
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.lifecycle import begun
+from map_reduce.execution.lifecycle import begin_task
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.ranges import Unsortable, compare
+from map_reduce.execution.shuffle.ranges import UnsortableKeys, compare_with_itself
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
 from map_reduce.util.ordering import IncomparableError, in_order
@@ -54,7 +54,7 @@ SAMPLE_RECORDS_MAX = 4096
 
 PAIRS_OF_RECORD_MAX = 1 << 12
 
-Begin = Callable[[int, Batch, int], object]
+RecordCallback = Callable[[int, Batch, int], object]
 """Called before a record is mapped, with the input's number, the batch and the place in it."""
 
 
@@ -62,7 +62,7 @@ def sample_bounds(
     inputs: Sequence[Iterator[Batch]],
     functions: LoadedFunctions,
     ranges: int,
-    begin: Begin = lambda number, batch, index: None,
+    begin: RecordCallback = lambda number, batch, index: None,
 ) -> Sampled:
     """Map some records of each input, and cut their keys into ranges of about equal weight.
 
@@ -78,9 +78,10 @@ def sample_bounds(
         keys = in_order(groups)
     except IncomparableError as error:
         origins_text = " and ".join(
-            f"{shown(key)} is from the record {shown(origins[id(key)])}" for key in error.values
+            f"{format_value(key)} is from the record {format_value(origins[id(key)])}"
+            for key in error.values
         )
-        raise Unsortable(error, origins_text) from error
+        raise UnsortableKeys(error, origins_text) from error
     combines = functions.combine is not None
     weights = [1 if combines else len(groups[key]) for key in keys]
     bounds = _quantiles(keys, weights, ranges)
@@ -138,12 +139,12 @@ def _map_sample(
     inputs: Sequence[Iterator[Batch]],
     map: Callable[[Any, Any], Any],
     limit: _TimeLimit,
-    begin: Begin,
+    begin: RecordCallback,
 ) -> tuple[Groups, dict[int, Any]]:
     """The keys of the records' pairs, each with one value for each pair; and for each key, by its
     identity, a record that gave it."""
     sampled = _SampledPairs(limit)
-    tasks: dict[int, Begun] = {}  # one for each input
+    tasks: dict[int, TaskFunction] = {}  # one for each input
     may_emit_at_end = isinstance(map, PerTask)
     end_s = time.monotonic() + SAMPLE_S_MAX
     try:
@@ -155,7 +156,7 @@ def _map_sample(
                 break
             begin(number, batch, index)
             if number not in tasks:
-                tasks[number] = begun(map)
+                tasks[number] = begin_task(map)
             sampled.take(
                 batch.values[index], tasks[number].call, batch.keys[index], batch.values[index]
             )
@@ -206,7 +207,7 @@ def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
     keys = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
     for key in keys:
         hash(key)
-        compare(key)
+        compare_with_itself(key)
     return keys
 
 

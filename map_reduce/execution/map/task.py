@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.batches import Batch, batches_of, lumps_of
+from map_reduce.execution.bad_records import BadRecordFilter
+from map_reduce.execution.batches import Batch, read_batches, read_text_chunks
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.lifecycle import begun
-from map_reduce.execution.map.builtin_maps import TextCounter, is_ready_made
+from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path
 from map_reduce.execution.map.collectors import choose_collector, may_add_up
 from map_reduce.execution.map.collectors.contract import (
     Collector,
@@ -29,12 +29,12 @@ from map_reduce.execution.map.collectors.contract import (
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
-from map_reduce.execution.map.counting import Ones
+from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
-from map_reduce.execution.progress import TakeNote, Tracker
+from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.messages.work import MapWork, WholeWork
 
@@ -47,13 +47,13 @@ class MappedSplit(NamedTuple):
     bytes_in: int
 
 
-class MapTask:
+class MapPhase:
     """The map phase of one attempt.
 
     Args:
         block: the file with the bytes of the split, if it is a block.
         note: notes each record for a crash report, if not None.
-        guard: decides which records are skipped; None if none may be.
+        bad_records: decides which records are skipped; None if none may be.
     """
 
     def __init__(
@@ -61,10 +61,10 @@ class MapTask:
         work: MapWork | WholeWork,
         block: Path | None,
         functions: LoadedFunctions,
-        tracker: Tracker,
+        tracker: ProgressTracker,
         spiller: Spiller,
-        note: TakeNote | None = None,
-        guard: Guard | None = None,
+        note: TraceRecord | None = None,
+        bad_records: BadRecordFilter | None = None,
     ) -> None:
         self._work = work
         self._block = block
@@ -72,7 +72,7 @@ class MapTask:
         self._tracker = tracker
         self._spiller = spiller
         self._note = note
-        self._guard = guard
+        self._bad_records = bad_records
 
     def run(self, on_restart: Callable[[], None]) -> MappedSplit:
         """Map the split. ``on_restart`` is called before records are mapped a second time.
@@ -82,7 +82,7 @@ class MapTask:
             InputError: the split cannot be read.
             OSError: pairs that do not fit in memory cannot be written.
         """
-        if self._guard is not None:
+        if self._bad_records is not None:
             return self._map_generally()
         first_passes = [self._count_text] if self._can_count_text() else []
         for fast_pass in [*first_passes, self._map_fast]:
@@ -98,13 +98,13 @@ class MapTask:
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
         if is_part or self._note is not None:
             return False
-        return may_add_up(functions, work) and is_ready_made(functions)
+        return may_add_up(functions, work) and has_text_fast_path(functions)
 
     def _count_text(self) -> MappedSplit:
         functions, context = self._functions, self._new_context()
-        collector = SumTableCollector(context, counts=isinstance(functions.map, Ones))
+        collector = SumTableCollector(context, counts=isinstance(functions.map, CountingMap))
         counter = TextCounter(functions, collector, self._spiller, self._tracker)
-        counter.run(lumps_of(self._work.split, self._block))
+        counter.run(read_text_chunks(self._work.split, self._block))
         return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
 
     def _map_fast(self) -> MappedSplit:
@@ -118,27 +118,29 @@ class MapTask:
     def _map(
         self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
     ) -> MappedSplit:
-        note, guard = self._note, self._guard
-        function, end = begun(function)
+        note, bad_records = self._note, self._bad_records
+        function, end = begin_task(function)
         cursor = SplitCursor(self._work.split, self._read(), self._tracker, note)
         if note is not None:
             function = TracingMap(function, cursor, note)
-        if guard is not None:
+        if bad_records is not None:
             assert isinstance(collector, GroupCollector)
-            function = SkippingMap(function, cursor, guard, collector.groups, context.sorts, note)
+            function = SkippingMap(
+                function, cursor, bad_records, collector.groups, context.sorts, note
+            )
         segments = Mapper(function, end, cursor, collector, context, self._tracker).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 
     def _read(self) -> Iterator[Batch]:
-        split, guard = self._work.split, self._guard
-        if guard is None:
-            return batches_of(split, self._block)
-        return batches_of(split, self._block, keep_bad=True, is_bad=guard.is_bad_file)
+        split, bad_records = self._work.split, self._bad_records
+        if bad_records is None:
+            return read_batches(split, self._block)
+        return read_batches(split, self._block, keep_bad=True, is_bad=bad_records.is_bad_file)
 
     def _new_context(self) -> CollectorContext:
         functions = self._functions
-        combine = begun(functions.combine).call
-        survives_combiner = self._guard is not None
+        combine = begin_task(functions.combine).call
+        survives_combiner = self._bad_records is not None
         return CollectorContext(
             self._spiller, ChangeDetector(), combine, functions.sorts, survives_combiner
         )

@@ -18,10 +18,10 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.keys import form_of
+from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.references import (
     can_change,
@@ -35,7 +35,7 @@ PAIRS_PER_OBJECT_MAX = 4
 """Keeping this many pairs for each object that user code holds adds little to its own memory."""
 
 
-class Unfinished(NamedTuple):
+class UnfinishedPairs(NamedTuple):
     """Pairs that were taken out of a task's pairs, because map can still change them.
 
     Attributes:
@@ -46,17 +46,17 @@ class Unfinished(NamedTuple):
     can_stay: bool
 
 
-def take_from_groups(groups: Groups) -> Unfinished:
+def take_from_groups(groups: Groups) -> UnfinishedPairs:
     """Remove the values of each key from its first unfinished one on."""
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
     if not can_change(values):
-        return Unfinished(taken, True)
+        return UnfinishedPairs(taken, True)
     total = len(values)
     del values  # its references would count as those of user code
     in_use = objects_in_use(chain.from_iterable(groups.values()))
     if not in_use:
-        return Unfinished(taken, True)
+        return UnfinishedPairs(taken, True)
     positions = positions_with(in_use, list(chain.from_iterable(groups.values())))
     emptied = []
     end = 0
@@ -72,11 +72,11 @@ def take_from_groups(groups: Groups) -> Unfinished:
                 emptied.append(key)
     for key in emptied:
         del groups[key]
-        groups.irregular.pop(form_of(key), None)
-    return Unfinished(taken, _can_stay(len(taken), total, len(in_use)))
+        groups.irregular.pop(canonical_form(key), None)
+    return UnfinishedPairs(taken, _can_stay(len(taken), total, len(in_use)))
 
 
-def take_from_pairs(pairs: Pairs) -> Unfinished:
+def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
     """Remove the pairs with unfinished values, and the later pairs with their keys."""
     taken, total = Pairs(), len(pairs)
     in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
@@ -92,7 +92,7 @@ def take_from_pairs(pairs: Pairs) -> Unfinished:
             target = taken if key in keys_taken else pairs
             target.keys.append(key)
             target.values.append(value)
-    return Unfinished(taken, _can_stay(len(taken), total, len(in_use)))
+    return UnfinishedPairs(taken, _can_stay(len(taken), total, len(in_use)))
 
 
 def _can_stay(pairs: int, total: int, objects: int) -> bool:
@@ -120,9 +120,9 @@ class ChangeDetector:
         """Raise UserCodeFailure if a watched object has changed."""
         for watched, checksum in zip(self._objects, self._checksums, strict=True):
             if _checksum(watched) != checksum:
-                raise Stopped(
+                raise UserCodeFailure(
                     BadPairError,
-                    f"from map, the {type(watched).__name__} {shown(watched)}",
+                    f"from map, the {type(watched).__name__} {format_value(watched)}",
                     "map changed this object after it had given it as a value, or as a part of "
                     "one. The task's pairs did not fit in memory, so a copy without the change "
                     "was already on disk. Give the value when it is complete, give a copy of it, "

@@ -6,27 +6,27 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.batches import Unread
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.bad_records import BadRecordFilter
+from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
-from map_reduce.execution.progress import TakeNote
+from map_reduce.execution.progress import TraceRecord
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.keys import form_of
-from map_reduce.execution.shuffle.ranges import compare
-from map_reduce.execution.shuffle.serialization import SCALARS, pickles, told_of_unpicklable
+from map_reduce.execution.shuffle.keys import canonical_form
+from map_reduce.execution.shuffle.ranges import compare_with_itself
+from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
 from map_reduce.messages.tally import BadRecord
 from map_reduce.readers.lines import Undecodable
 
-MapFunction = Callable[[Any, Any], Any]
+MapCallable = Callable[[Any, Any], Any]
 
 
 class TracingMap:
     """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
 
-    def __init__(self, function: MapFunction, cursor: SplitCursor, note: TakeNote) -> None:
+    def __init__(self, function: MapCallable, cursor: SplitCursor, note: TraceRecord) -> None:
         self._function = function
         self._cursor = cursor
         self._note = note
@@ -35,7 +35,7 @@ class TracingMap:
         position, name = self._cursor.position, self._cursor.name()
         if type(record) not in (str, bytes):  # its repr is user code, which can crash too
             self._note("map", position, name, "")
-        self._note("map", position, name, shown(record))
+        self._note("map", position, name, format_value(record))
         return self._function(key, record)
 
 
@@ -53,38 +53,42 @@ class SkippingMap:
 
     def __init__(
         self,
-        function: MapFunction,
+        function: MapCallable,
         cursor: SplitCursor,
-        guard: Guard,
+        bad_records: BadRecordFilter,
         groups: Groups,
         sorts: bool,
-        note: TakeNote | None,
+        note: TraceRecord | None,
     ) -> None:
         self._function = function
         self._cursor = cursor
-        self._guard = guard
+        self._bad_records = bad_records
         self._groups = groups
         self._sorts = sorts
         self._note = note
 
     def __call__(self, key: Any, record: Any) -> list[tuple[Any, Any]]:
-        cursor, guard = self._cursor, self._guard
+        cursor, bad_records = self._cursor, self._bad_records
         if (bad := self._known_as_bad(record)) is not None:
-            guard.leave_out("map", bad)
+            bad_records.skip("map", bad)
             return []
-        counters, pair = guard.counts(), NO_PAIR
+        counters, pair = bad_records.counts(), NO_PAIR
         try:
             pairs = []
             for pair in self._function(key, record):
                 pairs.append(self._checked(pair))
             self._try_keys([key for key, _ in pairs])
-            if guard.pickling:
+            if bad_records.pickling:
                 self._try_pickling(pairs)
         except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
-            failure = error if isinstance(error, Stopped) else map_failure(cursor, error, pair)
-            guard.uncount(counters)
+            failure = (
+                error if isinstance(error, UserCodeFailure) else map_failure(cursor, error, pair)
+            )
+            bad_records.restore_counters(counters)
             # Positions shift on a node that cannot read an earlier file of the split.
-            guard.failed("map", cursor.name() if cursor.batch.path else cursor.position, failure)
+            bad_records.failed(
+                "map", cursor.name() if cursor.batch.path else cursor.position, failure
+            )
             return []
         finally:
             if self._note is not None:
@@ -93,11 +97,11 @@ class SkippingMap:
 
     def _known_as_bad(self, record: Any) -> BadRecord | None:
         """Describe a record that has crashed earlier attempts, or could not be read."""
-        if (known := self._guard.known("map", self._cursor.position)) is not None:
+        if (known := self._bad_records.known("map", self._cursor.position)) is not None:
             return known.bad
         if type(record) is Undecodable:
-            return BadRecord(self._cursor.name(), shown(record.data), record.reason)
-        if type(record) is Unread:
+            return BadRecord(self._cursor.name(), format_value(record.data), record.reason)
+        if type(record) is UnreadableInput:
             return BadRecord(self._cursor.name(), "", record.reason)
         return None
 
@@ -107,18 +111,18 @@ class SkippingMap:
             raise BadPairError
         key, value = pair
         hash(key)
-        form_of(key)
+        canonical_form(key)
         if self._sorts:
-            compare(key)
+            compare_with_itself(key)
         return key, value
 
     def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
         """Raise UserCodeFailure if a key or value cannot be pickled."""
         for key, value in pairs:
-            if type(key) not in SCALARS and (reason := pickles(key)):
-                raise self._cursor.failure(BadKeyError, told_of_unpicklable(key, "key", reason))
-            if type(value) not in SCALARS and (reason := pickles(value)):
-                headline = told_of_unpicklable(value, "value", reason)
+            if type(key) not in SCALARS and (reason := pickling_error(key)):
+                raise self._cursor.failure(BadKeyError, explain_unpicklable(key, "key", reason))
+            if type(value) not in SCALARS and (reason := pickling_error(value)):
+                headline = explain_unpicklable(value, "value", reason)
                 raise self._cursor.failure(BadPairError, headline)
 
     def _try_keys(self, keys: list[Any]) -> None:

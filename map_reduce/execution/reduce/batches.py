@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.execution.reduce.output import ResultWriter
-from map_reduce.execution.reduce.totals import Totals
-from map_reduce.execution.shuffle.memory import Gauge
+from map_reduce.execution.reduce.totals import PartitionTotals
+from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.execution.shuffle.segments import Segment
 
 Segments = Iterator[tuple[int, Segment]]
@@ -32,7 +32,7 @@ class KeyBatch(NamedTuple):
 class SumBatch(NamedTuple):
     """Sums that are the results of their keys, so that reduce need not be called."""
 
-    totals: Totals
+    totals: PartitionTotals
 
 
 class MergeContext(NamedTuple):
@@ -47,7 +47,7 @@ class MergeContext(NamedTuple):
         count_spill: called with the number of bytes that a merger has written to disk.
     """
 
-    gauge: Gauge
+    gauge: SpillGauge
     folder: Path
     results: ResultWriter
     sorts: bool
@@ -58,12 +58,12 @@ class MergeContext(NamedTuple):
     def is_memory_short(self, new_bytes: int) -> bool:
         """Return whether memory is short after a segment was read, even without the results that
         are not written yet."""
-        if not self.gauge.is_filled(new_bytes):
+        if not self.gauge.is_over_after(new_bytes):
             return False
         if self.results.is_empty:
             return True
         self.results.flush()
-        return not self.gauge.is_eased()
+        return not self.gauge.has_room_again()
 
 
 def drain(segments: list[tuple[int, Segment]]) -> Segments:

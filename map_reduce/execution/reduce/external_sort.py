@@ -25,12 +25,17 @@ from itertools import accumulate, chain, pairwise, repeat
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.shuffle.disk_list import StoredValues
-from map_reduce.execution.shuffle.memory import Gauge
-from map_reduce.execution.shuffle.pairs import NotInOrder, Pairs, are_in_one_order, grouped
-from map_reduce.execution.shuffle.partitions import encoded_in_order
+from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
+from map_reduce.execution.shuffle.memory import SpillGauge
+from map_reduce.execution.shuffle.pairs import (
+    Pairs,
+    UnorderedKeys,
+    are_totally_ordered,
+    count_sorted_keys,
+)
+from map_reduce.execution.shuffle.partitions import encode_sorted_chunks
 from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.execution.shuffle.runs import Runs
+from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.value_file import ValueFile
 
@@ -51,7 +56,9 @@ class SortedRuns:
     def __init__(self, path: Path) -> None:
         self.bytes = 0
         self._path = path
-        self._generations: list[Runs] = []  # of single runs, of runs merged from FAN_IN of these, …
+        self._generations: list[
+            RunFile
+        ] = []  # of single runs, of runs merged from FAN_IN of these, …
         self._ends: list[Any] = []  # the first and last key of each run
         self._piece_pairs = 0  # the most pairs in a piece
 
@@ -62,7 +69,7 @@ class SortedRuns:
         """Whether these sorted keys can be a run next to the existing ones."""
         ends = [*self._ends, keys[0], keys[-1]]
         try:
-            fit = are_in_one_order(ends) and bool(sorted(ends))
+            fit = are_totally_ordered(ends) and bool(sorted(ends))
         except TypeError:
             fit = False
         if fit:
@@ -86,7 +93,7 @@ class SortedRuns:
         while number < len(self._generations):
             runs = self._generations[number]
             if runs.runs >= FAN_IN:
-                blocks = ((block.keys, block.values) for block, _ in merged(_open_runs(runs)))
+                blocks = ((block.keys, block.values) for block, _ in merge_runs(_open_runs(runs)))
                 self._write(number + 1, blocks)
                 runs.close()
             number += 1
@@ -94,10 +101,10 @@ class SortedRuns:
     def _write(self, generation: int, chunks: Iterable[tuple[list[Any], list[Any]]]) -> None:
         if generation == len(self._generations):
             path = self._path.with_name(f"{self._path.name}-{generation}")
-            self._generations.append(Runs(path, FAN_IN))
+            self._generations.append(RunFile(path, FAN_IN))
         runs = self._generations[generation]
         before = runs.bytes
-        runs.add(encoded_in_order(runs.runs, _rechunk(chunks, self._piece_pairs)))
+        runs.add(encode_sorted_chunks(runs.runs, _rechunk(chunks, self._piece_pairs)))
         self.bytes += runs.bytes - before
 
     @property
@@ -108,7 +115,7 @@ class SortedRuns:
     def merged(self) -> Iterator[tuple[Pairs, int]]:
         """The merged pairs; see :func:`merge_runs`."""
         oldest_first = reversed(self._generations)
-        return merged(list(chain.from_iterable(map(_open_runs, oldest_first))))
+        return merge_runs(list(chain.from_iterable(map(_open_runs, oldest_first))))
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
         """Yield the segments of all runs, one run after another, each with its length in bytes."""
@@ -160,14 +167,14 @@ class _RunReader:
         return read_bytes
 
 
-def _open_runs(runs: Runs) -> list[_RunReader]:
+def _open_runs(runs: RunFile) -> list[_RunReader]:
     def pieces(number: int) -> Iterator[tuple[int, Segment]]:
         return ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
 
     return [_RunReader(pieces(number)) for number in range(runs.runs)]
 
 
-def merged(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
+def merge_runs(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
     """Yield the pairs of all runs in order, in blocks, each with the bytes read for it. Only the
     last key of a block can also be the first of the next one.
 
@@ -182,7 +189,7 @@ def merged(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
             for reader in readers:
                 reader.move_to(block, bisect_left(reader.keys, bound, reader.index))
             block.sort()
-        except (TypeError, NotInOrder):
+        except (TypeError, UnorderedKeys):
             sorted_keys(chain(block.keys, *(reader.keys for reader in readers)))  # names the keys
             raise
         for reader in readers:  # also the bound itself, which can continue for many pieces
@@ -196,8 +203,8 @@ def merged(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
         readers = [reader for reader in readers if reader.has_pairs()]
 
 
-def whole(
-    blocks: Iterator[tuple[Pairs, int]], gauge: Gauge, file: ValueFile
+def group_merged_blocks(
+    blocks: Iterator[tuple[Pairs, int]], gauge: SpillGauge, file: ValueFile
 ) -> Iterator[tuple[list[Any], list[Any], int]]:
     """Yield keys, all values of each, and the bytes read, from merged blocks.
 
@@ -208,7 +215,7 @@ def whole(
     key: Any = None
     for block, read_bytes in blocks:
         keys, lists = _group_block(block)
-        filled = gauge.is_filled(read_bytes)
+        filled = gauge.is_over_after(read_bytes)
         if pending is not None:
             if keys[0] == key:
                 pending.extend(lists[0])
@@ -218,17 +225,17 @@ def whole(
                 lists.insert(0, pending)
         key, pending = keys.pop(), lists.pop()
         if filled and not keys and type(pending) is list:
-            values, pending = pending, StoredValues(file)
+            values, pending = pending, DiskValuesBuilder(file)
             pending.extend(values)
             del values
-            gauge.relieved()
+            gauge.note_spilled()
         yield keys, list(map(_view_if_on_disk, lists)), read_bytes
     if pending is not None:
         yield [key], [_view_if_on_disk(pending)], 0
 
 
 def _group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
-    keys, counts = grouped(block.keys)
+    keys, counts = count_sorted_keys(block.keys)
     values = block.values
     block.clear()
     if len(keys) == len(values):
@@ -238,10 +245,10 @@ def _group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
 
 
 def _view_if_on_disk(values: Any) -> Any:
-    return values.view() if type(values) is StoredValues else values
+    return values.view() if type(values) is DiskValuesBuilder else values
 
 
-def chunks_of(
+def flatten_groups(
     groups: Mapping[Any, list[Any]], ordered: Iterable[Any]
 ) -> Iterator[tuple[list[Any], list[Any]]]:
     """Yield the pairs of groups, one key at a time."""

@@ -14,20 +14,20 @@ from typing import Any, Literal
 
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.writers.formats import split_format
-from map_reduce.writers.text import line_of
+from map_reduce.writers.text import line_formatter
 
-Form = Literal["jsonl", "text", "csv", "csv-raw", "lines", "parquet"]
-Packing = Literal["", "gz", "zst"]
+OutputFormat = Literal["jsonl", "text", "csv", "csv-raw", "lines", "parquet"]
+OutputCompression = Literal["", "gz", "zst"]
 
 
-class Formatted:
+class FormattingReduce:
     """A reduce function that returns its result as text in this format; for Parquet, the result
     itself if it fits."""
 
     def __init__(self, reduce: Callable[[Any, Any], Any], format: str) -> None:
         self.reduce = reduce
-        self.form: Form
-        self.packing: Packing
+        self.form: OutputFormat
+        self.packing: OutputCompression
         self.form, self.packing = split_format(format)  # type: ignore[assignment]
         self._format_result = _choose_formatter(self.form)
 
@@ -41,17 +41,19 @@ class Formatted:
 
 def _choose_formatter(form: str) -> Callable[[Any, Any], Any]:
     if form != "parquet":
-        return line_of(form)
-    from map_reduce.writers.arrow import fitting  # late: few jobs write Parquet
+        return line_formatter(form)
+    from map_reduce.writers.arrow import check_fits_table  # late: few jobs write Parquet
 
-    return fitting
+    return check_fits_table
 
 
-def format_of(reduce: Any) -> Form | None:
+def get_text_format(reduce: Any) -> OutputFormat | None:
     """The text format of a function's results, or None if it has none."""
-    return reduce.form if isinstance(reduce, Formatted) and reduce.form != "parquet" else None
+    return (
+        reduce.form if isinstance(reduce, FormattingReduce) and reduce.form != "parquet" else None
+    )
 
 
-def unformatted(function: Any) -> Any:
+def unwrap_reduce(function: Any) -> Any:
     """The user's own reduce function."""
-    return function.reduce if isinstance(function, Formatted) else function
+    return function.reduce if isinstance(function, FormattingReduce) else function

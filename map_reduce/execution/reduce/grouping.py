@@ -15,18 +15,22 @@ from itertools import accumulate, chain, pairwise
 from typing import Any, NamedTuple
 
 from map_reduce.errors import MapReduceError, ReduceError
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch, drain
-from map_reduce.execution.reduce.external_sort import SortedRuns, whole
-from map_reduce.execution.reduce.overflow import RANGE_LEVELS_MAX, Overflow, readable
+from map_reduce.execution.reduce.external_sort import SortedRuns, group_merged_blocks
+from map_reduce.execution.reduce.overflow import (
+    RANGE_LEVELS_MAX,
+    PartitionOverflow,
+    open_disk_lists,
+)
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.key_errors import fault_of
+from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.pairs import (
     KEYS_SHARE_MIN,
-    NotInOrder,
     Pairs,
+    UnorderedKeys,
     are_mostly_different,
-    grouped,
+    count_sorted_keys,
 )
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment
@@ -63,7 +67,7 @@ class GeneralMerger:
         self._part = part
         self._merge_part = merge_part
         self._sorts_runs = context.sorts and not part.carried
-        self._overflow = Overflow(
+        self._overflow = PartitionOverflow(
             context.gauge, context.folder, part.level, context.sorts, self._sorts_runs, part.sample
         )
 
@@ -81,11 +85,11 @@ class GeneralMerger:
                     yield _group_sorted(pairs)
                     return
                 if pairs is not None:
-                    overflow.run_in_order(pairs)
+                    overflow.spill_sorted(pairs)
             groups = self._group(segments)
             if overflow.has_runs:
                 overflow.run(groups)
-            readable(groups)
+            open_disk_lists(groups)
             if overflow.merging:
                 yield from self._merge_runs(overflow.merging, groups)
             else:
@@ -106,7 +110,7 @@ class GeneralMerger:
                 if not _try_to_sort(pairs):
                     return None, chain(drain(taken), segments)
                 taken.clear()
-                self._overflow.run_in_order(pairs)
+                self._overflow.spill_sorted(pairs)
                 if not are_different:
                     return None, segments
         if are_mostly_different(pairs.keys) and _try_to_sort(pairs):
@@ -123,19 +127,19 @@ class GeneralMerger:
             except MapReduceError:
                 raise
             except Exception as error:  # a user's __eq__ or __hash__, perhaps in C code
-                fault = fault_of(error, ReduceError)
+                fault = to_key_failure(error, ReduceError)
                 raise (
-                    fault or Stopped(ReduceError, "while grouping keys", original=error)
+                    fault or UserCodeFailure(ReduceError, "while grouping keys", original=error)
                 ) from error
             if self._context.is_memory_short(size_bytes):
-                self._overflow.relieve(groups)
+                self._overflow.make_room(groups)
         return groups
 
     def _merge_runs(self, runs: SortedRuns, groups: Groups) -> Iterator[KeyBatch]:
         """Yield the keys of the sorted runs, and among them those of the groups."""
         others = sorted_keys(groups)
         total_bytes, done_bytes, start = max(1, runs.held_bytes), 0, 0.0
-        blocks = whole(runs.merged(), self._context.gauge, self._overflow.values)
+        blocks = group_merged_blocks(runs.merged(), self._context.gauge, self._overflow.values)
         for keys, lists, read_bytes in blocks:
             if others and keys:
                 for key in others[: (cut := bisect_left(others, keys[-1]))]:
@@ -171,7 +175,7 @@ class GeneralMerger:
         ranges = self._overflow.ranges
         if ranges is None:
             return {}
-        by_part = [{key: groups[key] for key in keys} for keys in ranges.stretches(groups)]
+        by_part = [{key: groups[key] for key in keys} for keys in ranges.partition_keys(groups)]
         groups.clear()
         return dict(enumerate(by_part))
 
@@ -193,14 +197,14 @@ def _try_to_sort(pairs: Pairs) -> bool:
     """Sort the pairs. Returns False if their keys cannot be compared."""
     try:
         pairs.sort()
-    except NotInOrder:
+    except UnorderedKeys:
         return False
     return True
 
 
 def _group_sorted(pairs: Pairs) -> KeyBatch:
     """Take the groups out of sorted pairs."""
-    (keys, counts), values = grouped(pairs.keys), pairs.values
+    (keys, counts), values = count_sorted_keys(pairs.keys), pairs.values
     pairs.clear()
     if len(keys) == len(values):
         return KeyBatch(keys, [[value] for value in values])

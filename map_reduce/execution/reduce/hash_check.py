@@ -6,23 +6,23 @@ If they do not, equal keys can be in different partitions, and would not be redu
 from __future__ import annotations
 
 from map_reduce.errors import BadKeyError, ConfigError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
-from map_reduce.execution.shuffle.keys import PLAIN, fingerprint_of, is_of_plain_keys
-from map_reduce.execution.shuffle.segments import HASHES, Header, Segment
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.shuffle.keys import PLAIN, fingerprint_keys, is_plain_fingerprint
+from map_reduce.execution.shuffle.segments import FINGERPRINT_MODULUS, Segment, SegmentHeader
 
 
-def check_hashes(header: Header, segment: Segment, source: str) -> None:
+def check_hashes(header: SegmentHeader, segment: Segment, source: str) -> None:
     """Compare the fingerprint in a segment's header with that of its keys in this process.
 
     Raises:
         UserCodeFailure: the hash of a user's class of keys differs.
         ConfigError: the hashes of str and bytes differ.
     """
-    if is_of_plain_keys(header.hashes):
+    if is_plain_fingerprint(header.hashes):
         return
     keys = segment.keys
-    if fingerprint_of(keys) % HASHES == header.hashes:
+    if fingerprint_keys(keys) % FINGERPRINT_MODULUS == header.hashes:
         return
     kinds = {type(key): key for key in reversed(keys) if type(key) not in PLAIN}
     if not kinds:
@@ -34,9 +34,9 @@ def check_hashes(header: Header, segment: Segment, source: str) -> None:
         )
     kind, key = next(reversed(kinds.items()))
     others = "" if len(kinds) == 1 else " (or of " + _names(list(kinds)[:-1]) + ")"
-    raise Stopped(
+    raise UserCodeFailure(
         BadKeyError,
-        f"in reduce, a key such as {shown(key)}",
+        f"in reduce, a key such as {format_value(key)}",
         f"the hash of keys of type {kind.__qualname__}{others} differs between processes, so "
         "equal keys would not be reduced together; compute its __hash__ only from strings, "
         "bytes, numbers and tuples of these, not from None (before Python 3.12), id() or "

@@ -20,7 +20,7 @@ from itertools import chain
 
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch, drain
 from map_reduce.execution.reduce.grouping import NEW_PARTITION, GeneralMerger, PartOfPartition
-from map_reduce.execution.reduce.totals import Totals
+from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME, PackedPairs
 from map_reduce.util.native import compiled
@@ -52,12 +52,12 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
     """
     if context.may_add is None:
         return segments
-    totals = Totals(tabled=not context.sorts)
+    totals = PartitionTotals(tabled=not context.sorts)
     for size_bytes, segment in segments:
         rest = totals.add(segment) if context.may_add() else segment
         if rest is not None:
             return chain(totals.segments(), [(size_bytes, rest)], segments)
-        if context.gauge.is_filled(size_bytes):
+        if context.gauge.is_over_after(size_bytes):
             return chain(totals.segments(), segments)
     if context.sums_are_results:
         yield SumBatch(totals)

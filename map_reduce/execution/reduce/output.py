@@ -19,24 +19,24 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from map_reduce.errors import MapReduceError, ReduceError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
-from map_reduce.execution.reduce.formatting import Form, Formatted, Packing
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.reduce.formatting import FormattingReduce, OutputCompression, OutputFormat
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
-    at_a_time,
+    count_that_fits,
     dump_lists,
     load,
-    pickles,
+    pickling_error,
     read_iterator,
 )
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
 from map_reduce.util.native import compiled
-from map_reduce.writers.compressors import packer
-from map_reduce.writers.text import encoded as bytes_of_lines
-from map_reduce.writers.text import line_of
+from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.text import encode_lines as bytes_of_lines
+from map_reduce.writers.text import line_formatter
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -88,7 +88,7 @@ class ResultWriter:
         keys, values = self.keys, self.values
         first = 0
         while first < len(keys):
-            last = first + at_a_time(values, first, PART_RECORDS_MAX)
+            last = first + count_that_fits(values, first, PART_RECORDS_MAX)
             self._write(keys[first:last], values[first:last])
             first = last
         self.records += len(keys)
@@ -149,18 +149,18 @@ class ResultWriter:
             self._file.close()
 
 
-def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -> Stopped:
+def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -> UserCodeFailure:
     for key, value in zip(keys, values, strict=True):
-        if reason := pickles(value):
-            return Stopped(
+        if reason := pickling_error(value):
+            return UserCodeFailure(
                 ReduceError,
-                f"from reduce, for key {shown(key)}: {shown(value)}",
+                f"from reduce, for key {format_value(key)}: {format_value(value)}",
                 f"reduce returned a {type(value).__name__}, which cannot be sent to "
                 f"another process ({reason}); return plain data, such as a number, a str, "
                 "a list or a dict",
                 unpicklable=True,
             )
-    return Stopped(ReduceError, "from reduce", original=error)
+    return UserCodeFailure(ReduceError, "from reduce", original=error)
 
 
 class TextWriter(ResultWriter):
@@ -169,12 +169,17 @@ class TextWriter(ResultWriter):
     EMPTY_OUTPUT = b""
 
     def __init__(
-        self, path: Path, form: Form, packing: Packing = "", *, digests: bool = True
+        self,
+        path: Path,
+        form: OutputFormat,
+        packing: OutputCompression = "",
+        *,
+        digests: bool = True,
     ) -> None:
         super().__init__(path, digests=digests)
         self._form = form
         self._packing = packing
-        self._packer = packer(packing) if packing else None
+        self._packer = make_compressor(packing) if packing else None
         self._texts: list[bytes | bytearray] = []
         self._keys_of_texts = 0
 
@@ -220,7 +225,7 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
-        from map_reduce.writers.arrow import table_of  # late: few jobs need it
+        from map_reduce.writers.arrow import build_table  # late: few jobs need it
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
         pickled_part = super().finish()
@@ -232,14 +237,14 @@ class TableWriter(ResultWriter):
                 else open(self._path, "rb") as file
             ):
                 while file.tell() < size:
-                    yield table_of(*load(file, "the results"))
+                    yield build_table(*load(file, "the results"))
 
         size = self.bytes
         path = self._path.with_name(f"{self._path.name}.parquet")
         try:
             write_parquet(path, tables)
         except MapReduceError as error:
-            raise Stopped(ReduceError, "from reduce", original=error) from error
+            raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
         self.bytes = path.stat().st_size
         path.replace(self._path)
         if self.bytes <= INLINE_BYTES_MAX:
@@ -254,11 +259,11 @@ class TableWriter(ResultWriter):
         return OutputPart(pickled_part.records, b"", ref, "parquet")
 
 
-def writer_for(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
+def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
     """The writer for the results of this reduce function."""
-    if isinstance(reduce, Formatted) and reduce.form == "parquet":
+    if isinstance(reduce, FormattingReduce) and reduce.form == "parquet":
         return TableWriter(path, digests=False)  # it computes that of the finished file
-    if isinstance(reduce, Formatted):
+    if isinstance(reduce, FormattingReduce):
         return TextWriter(path, reduce.form, reduce.packing, digests=digests)
     return ResultWriter(path, digests=digests)
 
@@ -277,7 +282,7 @@ def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> 
         Exception: whatever the iterator raises, or the format for the last result.
     """
     assert compiled is not None
-    format_line, text, add_lines = line_of("lines"), bytearray(), compiled.add_lines
+    format_line, text, add_lines = line_formatter("lines"), bytearray(), compiled.add_lines
     count = 0
     for count, result in enumerate(results, 1):
         if not add_lines(text, result):  # it is not plain, or does not fit

@@ -30,15 +30,15 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.reduce.external_sort import SortedRuns, chunks_of
-from map_reduce.execution.shuffle.disk_list import StoredValues
+from map_reduce.execution.reduce.external_sort import SortedRuns, flatten_groups
+from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PRIMES
-from map_reduce.execution.shuffle.memory import Gauge
-from map_reduce.execution.shuffle.pairs import Pairs, are_in_one_order
-from map_reduce.execution.shuffle.partitions import written, written_in_order
+from map_reduce.execution.shuffle.memory import SpillGauge
+from map_reduce.execution.shuffle.pairs import Pairs, are_totally_ordered
+from map_reduce.execution.shuffle.partitions import encode_groups, encode_sorted_pairs
 from map_reduce.execution.shuffle.ranges import RangePartitioner, sorted_keys
-from map_reduce.execution.shuffle.runs import Runs
+from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.value_file import ValueFile
 
 PARTS = 32
@@ -57,7 +57,7 @@ FEW_KEYS = 16
 """If there are no more keys than this, each has a large share."""
 
 
-class Overflow:
+class PartitionOverflow:
     """The data on disk of one partition, or of a part of one.
 
     Args:
@@ -75,7 +75,7 @@ class Overflow:
 
     def __init__(
         self,
-        gauge: Gauge,
+        gauge: SpillGauge,
         folder: Path,
         level: int,
         sorts: bool = False,
@@ -88,7 +88,7 @@ class Overflow:
         self.merging = SortedRuns(folder / f"sorted-{level}") if merges else None
         self.ranges: RangePartitioner | None = None
         self._sorts = sorts
-        self.runs = Runs(folder / f"grouped-{level}", PARTS)
+        self.runs = RunFile(folder / f"grouped-{level}", PARTS)
         self.values = ValueFile(folder, gauge.bound_bytes)
         self._gauge = gauge
         self._merged_bytes = 0
@@ -103,7 +103,7 @@ class Overflow:
         merging = self._merged_bytes if self.merging is None else self.merging.bytes
         return self.runs.bytes + self.values.bytes + merging
 
-    def relieve(self, groups: Groups) -> None:
+    def make_room(self, groups: Groups) -> None:
         """Make room by moving data of ``groups`` to disk.
 
         Raises:
@@ -114,9 +114,9 @@ class Overflow:
         if last or not self.has_runs:
             self._move_values_to_disk(groups, all_keys=last or len(groups) <= FEW_KEYS)
             if last:
-                self._gauge.relieved()
+                self._gauge.note_spilled()
                 return
-            if self._gauge.is_eased():
+            if self._gauge.has_room_again():
                 return
         self.run(groups)
 
@@ -130,7 +130,7 @@ class Overflow:
         self._add_to_sample(groups)
         if groups and ordered and self.merging is not None:
             keys = [key for key in ordered if key not in stored] if stored else ordered
-            self.merging.add(chunks_of(groups, keys), sum(map(len, groups.values())))
+            self.merging.add(flatten_groups(groups, keys), sum(map(len, groups.values())))
         elif groups:
             self._write_parts(groups)
         groups.clear()
@@ -138,7 +138,7 @@ class Overflow:
         groups.irregular.update(irregular)
         if self.merging is not None:
             self.merging.settle()
-        self._gauge.relieved()
+        self._gauge.note_spilled()
 
     def _add_to_sample(self, keys: Collection[Any]) -> None:
         if not self._sorts:
@@ -158,14 +158,14 @@ class Overflow:
         """Return some keys of each part. Raises UserCodeFailure if two keys have no order."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]
-        return self.ranges.stretches(self._sample)
+        return self.ranges.partition_keys(self._sample)
 
     def _sort_for_merging(self, groups: Groups) -> list[Any]:
         """The sorted keys if they can be a run. Otherwise merging ends, and the list is empty."""
         if self.merging is None or not groups:
             return []
         keys = list(groups)
-        if not groups.irregular and are_in_one_order(keys):
+        if not groups.irregular and are_totally_ordered(keys):
             with suppress(TypeError):
                 keys.sort()
                 if self.merging.take(keys):
@@ -182,10 +182,10 @@ class Overflow:
         with closing(merging):
             for held_bytes, segment in merging.segments():
                 groups.take(*segment.lists)
-                if self._gauge.is_filled(held_bytes):
+                if self._gauge.is_over_after(held_bytes):
                     self._write_parts(groups)
                     groups.clear()
-                    self._gauge.relieved()
+                    self._gauge.note_spilled()
         self._write_parts(groups)
         self._merged_bytes = merging.bytes
 
@@ -195,14 +195,14 @@ class Overflow:
             return
         ranges = self._choose_ranges() if self._sorts else None
         plain, level = not groups.irregular, 0 if self._sorts else self.level
-        segments = written(groups, PARTS, plain=plain, level=level, ranges=ranges)
+        segments = encode_groups(groups, PARTS, plain=plain, level=level, ranges=ranges)
         self.runs.add((part, data) for part, data, _ in segments)
 
-    def run_in_order(self, pairs: Pairs) -> None:
+    def spill_sorted(self, pairs: Pairs) -> None:
         """Write sorted pairs to disk. Earlier runs can have the same keys.
 
         Raises:
-            UserCodeFailure: as for :meth:`relieve`, or two keys have no order.
+            UserCodeFailure: as for :meth:`make_room`, or two keys have no order.
             OSError: a file cannot be written.
         """
         self._add_to_sample(pairs.keys)
@@ -211,20 +211,22 @@ class Overflow:
         if pairs.keys and self.merging is not None:
             self.merging.add(iter([(pairs.keys, pairs.values)]), len(pairs))
         elif pairs.keys:
-            segments = written_in_order(pairs, self._choose_ranges())
+            segments = encode_sorted_pairs(pairs, self._choose_ranges())
             self.runs.add((part, data) for part, data, _ in segments)
         pairs.clear()
         if self.merging is not None:
             self.merging.settle()
-        self._gauge.relieved()
+        self._gauge.note_spilled()
 
     def _move_values_to_disk(self, groups: Groups, *, all_keys: bool) -> None:
         bound = 0 if all_keys else sum(map(len, groups.values())) // LARGE_SHARE
-        moved: dict[int, StoredValues] = {}  # by the identity of the lists that the values leave
-        entries: dict[Any, Any] = groups  # a StoredValues accepts new values like a list
+        moved: dict[
+            int, DiskValuesBuilder
+        ] = {}  # by the identity of the lists that the values leave
+        entries: dict[Any, Any] = groups  # a DiskValuesBuilder accepts new values like a list
         for key, values in entries.items():
             if len(values) > bound and type(values) is list:
-                moved[id(values)] = stored = StoredValues(self.values)
+                moved[id(values)] = stored = DiskValuesBuilder(self.values)
                 stored.extend(values)
                 entries[key] = stored
         if moved and groups.irregular:
@@ -239,13 +241,13 @@ class Overflow:
             self.merging.close()
 
 
-def readable(groups: Groups) -> None:
+def open_disk_lists(groups: Groups) -> None:
     """Replace values on disk by the lists through which reduce reads them."""
     entries: dict[Any, Any] = groups
     for key, values in entries.items():
-        if type(values) is StoredValues:
+        if type(values) is DiskValuesBuilder:
             entries[key] = values.view()
 
 
 def _entries_on_disk(entries: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: values for key, values in entries.items() if type(values) is StoredValues}
+    return {key: values for key, values in entries.items() if type(values) is DiskValuesBuilder}

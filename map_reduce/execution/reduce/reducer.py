@@ -16,29 +16,29 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import ReduceError
-from map_reduce.execution.bad_records import Guard
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.bad_records import BadRecordFilter
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
-from map_reduce.execution.lifecycle import begun
-from map_reduce.execution.progress import Stretch, TakeNote, Tracker, nowhere
+from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.progress import BatchProgress, ProgressTracker, TraceRecord, return_none
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch
-from map_reduce.execution.reduce.formatting import format_of, unformatted
+from map_reduce.execution.reduce.formatting import get_text_format, unwrap_reduce
 from map_reduce.execution.reduce.hash_check import check_hashes
 from map_reduce.execution.reduce.mergers import merge
 from map_reduce.execution.reduce.output import ResultWriter, TextWriter, write_lines
-from map_reduce.execution.reduce.totals import Totals
+from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.reduce.wrappers import (
     SKIPPED,
     SkippingReduce,
     TracingReduce,
     reduce_failure,
 )
-from map_reduce.execution.shuffle.memory import Gauge, Pace
+from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.execution.shuffle.segments import Header, Segment
+from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
 from map_reduce.execution.shuffle.serialization import read_iterator
-from map_reduce.pickling.objects import is_read
+from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.util.native import compiled
 
 KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX = 1 << 10, 1 << 14
@@ -53,13 +53,13 @@ _STOP_ITERATION = (
 )
 
 
-class ReduceTask:
+class ReducePhase:
     """The reduce phase of one attempt.
 
     Args:
         folder: the folder for data that does not fit in memory.
         note: notes each key for a crash report, if not None.
-        guard: decides which keys are skipped; None if none may be.
+        bad_records: decides which keys are skipped; None if none may be.
 
     Attributes:
         keys: how many keys were reduced or skipped.
@@ -70,35 +70,35 @@ class ReduceTask:
     def __init__(
         self,
         functions: LoadedFunctions,
-        tracker: Tracker,
+        tracker: ProgressTracker,
         results: ResultWriter,
-        gauge: Gauge,
+        gauge: SpillGauge,
         folder: Path,
-        note: TakeNote | None = None,
-        guard: Guard | None = None,
+        note: TraceRecord | None = None,
+        bad_records: BadRecordFilter | None = None,
     ) -> None:
         self.results = results
         self.keys = self.values_in = self.bytes_in = self.spilled_bytes = 0
         self._tracker = tracker
-        tracker.origin = nowhere
+        tracker.origin = return_none
         self._note = note
-        self._skips = guard is not None
-        self._pace = Pace(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
+        self._skips = bad_records is not None
+        self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
         self._has_only_ints = False  # in the current partition
 
-        self._function, self._end = begun(functions.reduce)
-        is_plain = note is None and guard is None
-        text_format = format_of(functions.reduce)
+        self._function, self._end = begin_task(functions.reduce)
+        is_plain = note is None and bad_records is None
+        text_format = get_text_format(functions.reduce)
         self._writes_lines = is_plain and compiled is not None and text_format == "lines"
         if self._writes_lines:
-            self._function = unformatted(self._function)
+            self._function = unwrap_reduce(self._function)
         if note is not None:
             self._function = TracingReduce(self._function, tracker, note)
-        if guard is not None:
-            self._function = SkippingReduce(self._function, guard, note)
+        if bad_records is not None:
+            self._function = SkippingReduce(self._function, bad_records, note)
 
-        reduce_adds = reduces_by_adding(unformatted(functions.reduce))
+        reduce_adds = reduces_by_adding(unwrap_reduce(functions.reduce))
         adds = is_plain and (reduce_adds or reduces_by_adding(functions.combine))
         self._context = MergeContext(
             gauge,
@@ -110,7 +110,7 @@ class ReduceTask:
             count_spill=self._count_spill,
         )
 
-    def add(self, segments: Iterable[tuple[Header, Segment, str]]) -> None:
+    def add(self, segments: Iterable[tuple[SegmentHeader, Segment, str]]) -> None:
         """Reduce one partition. Each segment comes with the name of its source, for messages.
 
         Raises:
@@ -132,12 +132,14 @@ class ReduceTask:
                 self.results.keys.append(key)
                 self.results.values.append(read_iterator(result))
                 self.results.settle()
-        except Stopped:
+        except UserCodeFailure:
             raise
         except BaseException as error:
-            raise Stopped(ReduceError, "in reduce, after the last key", original=error) from error
+            raise UserCodeFailure(
+                ReduceError, "in reduce, after the last key", original=error
+            ) from error
 
-    def _read(self, segments: Iterable[tuple[Header, Segment, str]]) -> Segments:
+    def _read(self, segments: Iterable[tuple[SegmentHeader, Segment, str]]) -> Segments:
         for header, segment, source in segments:
             self.values_in += header.values
             self.bytes_in += header.body_bytes
@@ -161,15 +163,15 @@ class ReduceTask:
 
         start = 0
         while start < total:
-            end = min(total, start + self._pace.now)
+            end = min(total, start + self._sizer.size)
             keys, lists = batch.keys[start:end], batch.lists[start:end]
             batch.lists[start:end] = [[]] * len(keys)  # frees the values once they are reduced
             self._reduce(keys, lists, bytes_at(start), bytes_at(end))
             del lists
             self.keys += len(keys)
-            if self._pace.look(len(keys)):
+            if self._sizer.advance(len(keys)):
                 self.results.flush()
-                self._context.gauge.is_eased()
+                self._context.gauge.has_room_again()
             else:
                 self.results.settle()
             start = end
@@ -179,11 +181,11 @@ class ReduceTask:
     ) -> None:
         """Call reduce for these keys. Python's ``map`` is the loop."""
         remaining = iter(keys)
-        progress = Stretch(
+        progress = BatchProgress(
             self.keys,
             len(keys),
             remaining,
-            lambda index: f"key {shown(keys[index])}",
+            lambda index: f"key {format_value(keys[index])}",
             bytes_before,
             bytes_after,
             time.monotonic(),
@@ -193,7 +195,7 @@ class ReduceTask:
         try:
             results = [] if self._writes_lines else list(calls)
             count = self._write_lines(keys, calls) if self._writes_lines else len(results)
-        except Stopped:
+        except UserCodeFailure:
             raise
         except BaseException as error:
             index = progress.position()
@@ -211,7 +213,7 @@ class ReduceTask:
 
     def _keep(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
         """Hand results to the writer. Those that are iterators are read first."""
-        if any(map(is_read, set(map(type, results)))):
+        if any(map(is_pickled_as_list, set(map(type, results)))):
             for index, result in enumerate(results):
                 try:
                     results[index] = read_iterator(result)
@@ -223,7 +225,7 @@ class ReduceTask:
         self.results.keys.extend(keys)
         self.results.values.extend(results)
 
-    def _write_sums(self, totals: Totals) -> None:
+    def _write_sums(self, totals: PartitionTotals) -> None:
         self.keys += len(totals)
         if totals.table is not None and len(totals) >= PICKLED_SUMS_MIN:
             self.results.add_pickled(totals.table.results())

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from map_reduce.execution.shuffle.disk_list import Values
-from map_reduce.util.ordering import IncomparableError, Key, Ranked, in_order, rank, ranks_of
+from map_reduce.execution.shuffle.disk_list import DiskValues
+from map_reduce.util.ordering import IncomparableError, Key, Ranked, choose_sort_key, in_order, rank
 
 
-class InOrder:
+class SortingReduce:
     """A reduce function that gets each key's values sorted by ``key``, or by themselves if it is
     None. Equal values stay in the order of the sequential run."""
 
@@ -22,7 +22,7 @@ class InOrder:
     def __call__(self, key: Any, values: Sequence[Any]) -> Any:
         if len(values) > 1:
             try:
-                if isinstance(values, Values):
+                if isinstance(values, DiskValues):
                     self._sort_on_disk(values)
                 else:
                     values = in_order(values, self.key)
@@ -32,13 +32,15 @@ class InOrder:
                 ) from None
         return self.reduce(key, values)  # type: ignore[arg-type]
 
-    def _sort_on_disk(self, values: Values) -> None:
+    def _sort_on_disk(self, values: DiskValues) -> None:
         """Sort values that do not fit in memory: parts are sorted and then merged."""
         sort_key = self.key
         ranks: set[Key | None] = set()
 
         def sort(part: list[Any]) -> list[Any]:
-            ranks.add(ranks_of(part if sort_key is None else [sort_key(value) for value in part]))
+            ranks.add(
+                choose_sort_key(part if sort_key is None else [sort_key(value) for value in part])
+            )
             return in_order(part, sort_key)
 
         def merged_by() -> Key | None:

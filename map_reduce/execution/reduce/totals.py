@@ -7,13 +7,13 @@ from typing import Any
 
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.segments import Segment
-from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, moved
+from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, table_to_dict
 from map_reduce.util.native import compiled
 
 _INT = frozenset((int,))
 
 
-class Totals:
+class PartitionTotals:
     """Adds up the sums of map tasks for the keys of one partition.
 
     Args:
@@ -46,11 +46,11 @@ class Totals:
             segment = Segment(keys[done:], None, values[done:])
             if len(self.table) > KEYS_MOVED_MAX:
                 return segment
-            self._sums, self.table = moved(self.table), None
+            self._sums, self.table = table_to_dict(self.table), None
         return None if _add_to_dict(self._sums, segment) else segment
 
     def as_dict(self) -> dict[Any, int]:
-        return self._sums if self.table is None else moved(self.table)
+        return self._sums if self.table is None else table_to_dict(self.table)
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
         """Take the sums out, as segments, each with its length in bytes."""

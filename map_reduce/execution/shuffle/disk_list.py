@@ -35,9 +35,9 @@ from opcode import opname
 from types import FrameType
 from typing import Any, NoReturn, SupportsIndex
 
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.shuffle.serialization import at_a_time
-from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, Version
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.shuffle.serialization import count_that_fits
+from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, ValuesVersion
 
 VALUES_MAX = 1 << 13
 """The most values in a piece."""
@@ -71,7 +71,7 @@ class _PieceList:
 
     def __init__(self, file: ValueFile) -> None:
         self.file = file
-        self.version = Version()
+        self.version = ValuesVersion()
         self.pieces: list[ValuePiece] = []
         self.ends: list[int] = []  # how many values there are up to the end of each piece
         self.bytes = 0
@@ -85,7 +85,7 @@ class _PieceList:
         new_pieces: list[tuple[ValuePiece, int]] = []
         first = count = 0
         while first < len(values):
-            count = at_a_time(values, first, VALUES_MAX, PIECE_BYTES_MAX)
+            count = count_that_fits(values, first, VALUES_MAX, PIECE_BYTES_MAX)
             new_pieces.append(
                 (self.file.write(values[first : first + count], self.version, pinned), count)
             )
@@ -103,7 +103,7 @@ class _PieceList:
         return self.pieces[number], position - before, self.ends[number] - before
 
 
-class StoredValues:
+class DiskValuesBuilder:
     """Collects a key's values, in place of its list in ``Groups``.
 
     Args:
@@ -131,7 +131,7 @@ class StoredValues:
     def __len__(self) -> int:
         return len(self._pieces) + len(self._in_memory)
 
-    def view(self) -> Values:
+    def view(self) -> DiskValues:
         """All values, for reduce. After this, no more can be added."""
         return _new_user_list(self._pieces.file, [self.finish()])
 
@@ -189,7 +189,7 @@ class _FileRange:
 _Run = _FileRange | list[Any]
 
 
-class Values:
+class DiskValues:
     """The values of a key that has too many for memory: a list that reads them from disk.
 
     It can do all that a list can. Operations that need all values in memory still do:
@@ -234,7 +234,7 @@ class Values:
     def _chunk_before(self, at: int, most: int) -> list[Any]:
         """Some values from this one on, backwards."""
         runs = self._cut(range(at, max(-1, at - most), -1))
-        return Values(self._file, runs)._chunk(0, most)
+        return DiskValues(self._file, runs)._chunk(0, most)
 
     def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
         """Yield iterators over some values each. If the list is changed, the current one ends."""
@@ -269,7 +269,7 @@ class Values:
         runs = self._cut(range(len(self))[index])
         if sum(run.bytes for run in runs if isinstance(run, _FileRange)) > PIECE_BYTES_MAX:
             return _new_user_list(self._file, runs)
-        return [*Values(self._file, runs)]
+        return [*DiskValues(self._file, runs)]
 
     def _position(self, index: SupportsIndex, message: str) -> int:
         try:
@@ -308,7 +308,7 @@ class Values:
             with suppress(ValueError):
                 return first + chunk.index(value, 0, last - first)
             first += len(chunk)
-        raise ValueError(f"{shown(value)} is not in list")
+        raise ValueError(f"{format_value(value)} is not in list")
 
     def count(self, value: Any, /) -> int:
         return sum(chunk.count(value) for chunk in self._lists())
@@ -361,9 +361,9 @@ class Values:
 
     __copy__ = copy
 
-    def _concatenate(self, *lists: Any) -> Values:
+    def _concatenate(self, *lists: Any) -> DiskValues:
         runs = [
-            source._cut(range(len(source))) if isinstance(source, Values) else [source[:]]
+            source._cut(range(len(source))) if isinstance(source, DiskValues) else [source[:]]
             for source in lists
         ]
         return _new_user_list(self._file, [*chain.from_iterable(runs)])
@@ -526,7 +526,7 @@ class Values:
         pinned.update(
             (id(item), item) for run in self._runs if isinstance(run, list) for item in run
         )
-        runs: list[Values] = []
+        runs: list[DiskValues] = []
         part: list[Any] = []
         most = self._sort_batch_size()
         for chunk in chain(self._lists(read=cache.peek), [None]):
@@ -545,13 +545,13 @@ class Values:
                 )
                 for at in range(0, len(parts), FAN_IN)
             ]
-        ordered = runs[0] if runs else Values(file, [])
+        ordered = runs[0] if runs else DiskValues(file, [])
         for version in ordered._versions():
             for source in self._versions():
                 version.copy_from(source)
         self._set(ordered._runs)
 
-    def _versions(self) -> set[Version]:
+    def _versions(self) -> set[ValuesVersion]:
         return {run.pieces.version for run in self._runs if isinstance(run, _FileRange)}
 
     def _sort_batch_size(self) -> int:
@@ -559,10 +559,10 @@ class Values:
         return max(1, min(SORTED_VALUES, SORTED_BYTES * len(self) // max(1, size)))
 
 
-class ListValues(Values, list[Any]):
+class DiskListValues(DiskValues, list[Any]):
     """Values that C code accepts as a list, too."""
 
-    __str__ = Values.__repr__
+    __str__ = DiskValues.__repr__
     _placeholders = 0
 
     def _changed(self) -> None:
@@ -577,18 +577,18 @@ class ListValues(Values, list[Any]):
         self._file.cache.references_left += self._placeholders
 
 
-MutableSequence.register(Values)
+MutableSequence.register(DiskValues)
 
 
-def _new_user_list(file: ValueFile, runs: list[_Run]) -> Values:
+def _new_user_list(file: ValueFile, runs: list[_Run]) -> DiskValues:
     fits = sum(map(len, runs)) <= file.cache.references_left
-    return (ListValues if fits else Values)(file, runs)
+    return (DiskListValues if fits else DiskValues)(file, runs)
 
 
-def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> Values:
-    stored = StoredValues(file, pinned)
+def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) -> DiskValues:
+    stored = DiskValuesBuilder(file, pinned)
     stored.extend(values)
-    return Values(file, [stored.finish()])
+    return DiskValues(file, [stored.finish()])
 
 
 def _is_in_place(frame: FrameType) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import accumulate, chain, pairwise
 from typing import Any
 
-from map_reduce.execution.shuffle.keys import PLAIN, are_plain, form_of
+from map_reduce.execution.shuffle.keys import PLAIN, are_plain, canonical_form
 from map_reduce.util.native import compiled
 
 
@@ -27,7 +27,7 @@ class Groups(dict[Any, list[Any]]):
     def __missing__(self, key: Any) -> list[Any]:
         kind = type(key)
         if kind not in PLAIN and not (kind is tuple and PLAIN.issuperset(map(type, key))):
-            form = form_of(key)
+            form = canonical_form(key)
             if form is not key:
                 if form not in self.irregular:
                     self.irregular[form] = self[key] = []

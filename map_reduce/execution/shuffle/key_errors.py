@@ -12,8 +12,8 @@ import functools
 from typing import Any, NamedTuple
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.error_text import frames_of, shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.error_text import format_value, user_frames
+from map_reduce.execution.failures import UserCodeFailure
 
 _METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__"))
 
@@ -26,14 +26,14 @@ class KeyMethod(NamedTuple):
 
     def __str__(self) -> str:
         kind = type(self.keys[0]).__qualname__
-        keys_text = " and ".join(map(shown, self.keys))
+        keys_text = " and ".join(map(format_value, self.keys))
         return f"in {kind}.{self.name}, of keys of type {kind}: {keys_text}"
 
 
-class KeyFault(Stopped):
+class KeyMethodFailure(UserCodeFailure):
     """A key's own method raised, and the record that gave the key is unknown here."""
 
-    is_about_the_job = False
+    affects_whole_job = False
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class KeyFault(Stopped):
     def keys(self) -> tuple[Any, ...]:
         return self._arguments[2].keys
 
-    def told_from(self, origins_text: str) -> KeyFault:
+    def with_origins(self, origins_text: str) -> KeyMethodFailure:
         """The same error, with the origin of the keys."""
-        return KeyFault(*self._arguments, origins_text)
+        return KeyMethodFailure(*self._arguments, origins_text)
 
 
-def method_of(error: BaseException) -> KeyMethod | None:
+def find_key_method(error: BaseException) -> KeyMethod | None:
     """The key's method that raised ``error``, or None."""
-    for frame, _ in frames_of(error.__traceback__):
+    for frame, _ in user_frames(error.__traceback__):
         code = frame.f_code
         if code.co_filename == functools.__file__:  # of functools.total_ordering
             continue
@@ -68,7 +68,7 @@ def method_of(error: BaseException) -> KeyMethod | None:
     return None
 
 
-def fault_of(error: BaseException, kind: type[MapReduceError]) -> KeyFault | None:
+def to_key_failure(error: BaseException, kind: type[MapReduceError]) -> KeyMethodFailure | None:
     """Turn the error into a KeyMethodFailure. Returns None if no method of a key raised it."""
-    method = method_of(error)
-    return None if method is None else KeyFault(kind, error, method)
+    method = find_key_method(error)
+    return None if method is None else KeyMethodFailure(kind, error, method)

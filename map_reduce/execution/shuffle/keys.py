@@ -41,8 +41,8 @@ from operator import is_
 from typing import Any
 
 from map_reduce.errors import BadKeyError
-from map_reduce.pickling.markers import token_of
-from map_reduce.pickling.ownership import is_own
+from map_reduce.pickling.markers import get_token
+from map_reduce.pickling.ownership import is_user_module
 from map_reduce.util.native import kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool))
@@ -71,7 +71,7 @@ _PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_O
 _Rule = Callable[[Any], Any]
 
 
-class StandIn:
+class KeyStandIn:
     """Replaces a key, or a part of one, whose hash or equality differs between processes."""
 
     __slots__ = ("hash", "token")
@@ -81,21 +81,21 @@ class StandIn:
         self.hash = hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, StandIn) and bool(self.token == other.token)
+        return isinstance(other, KeyStandIn) and bool(self.token == other.token)
 
     def __hash__(self) -> int:
         return self.hash
 
 
-_NAN = StandIn("NaN", 0x4E614E)
+_NAN = KeyStandIn("NaN", 0x4E614E)
 _CONSTANTS = {
-    type(None): StandIn("None", 0x4E6F6E65),
-    type(...): StandIn("Ellipsis", 0x2E2E2E),
-    type(NotImplemented): StandIn("NotImplemented", 0x4E6F74),
+    type(None): KeyStandIn("None", 0x4E6F6E65),
+    type(...): KeyStandIn("Ellipsis", 0x2E2E2E),
+    type(NotImplemented): KeyStandIn("NotImplemented", 0x4E6F74),
 }
 
 
-def form_of(key: Any) -> Any:
+def canonical_form(key: Any) -> Any:
     """The key, or its stand-in if its hash or equality differs between processes.
 
     Raises:
@@ -117,15 +117,15 @@ def are_plain(keys: Collection[Any]) -> bool:
     return kinds == {tuple} and PLAIN.issuperset(map(type, inside))
 
 
-def hashes_of(keys: Iterable[Any], plain: bool) -> Iterator[int]:
+def hash_keys(keys: Iterable[Any], plain: bool) -> Iterator[int]:
     """A well mixed hash of each key, the same in all worker processes of the cluster.
 
     ``plain``: whether each key is known to be its own form.
     """
-    return map(hash, zip(keys if plain else map(form_of, keys)))
+    return map(hash, zip(keys if plain else map(canonical_form, keys)))
 
 
-def fingerprint_of(keys: Collection[Any]) -> int:
+def fingerprint_keys(keys: Collection[Any]) -> int:
     """A number that is equal in another process only if these keys have the same hashes there.
 
     For plain keys it is a constant: one test hash shows whether their hashes agree. For others it
@@ -133,15 +133,15 @@ def fingerprint_of(keys: Collection[Any]) -> int:
     """
     if are_plain(keys):
         return _PROBE_OF_INTS if kinds_of(keys) <= _INTS else _PROBE
-    return sum(hashes_of(keys, False))
+    return sum(hash_keys(keys, False))
 
 
-def is_of_plain_keys(fingerprint: int) -> bool:
+def is_plain_fingerprint(fingerprint: int) -> bool:
     """Whether this is the fingerprint of plain keys whose hashes are the same in this process."""
     return fingerprint in _PLAIN_FINGERPRINTS
 
 
-def partitions_of(hashes: Iterable[int], partitions: int, level: int = 0) -> list[int]:
+def assign_partitions(hashes: Iterable[int], partitions: int, level: int = 0) -> list[int]:
     """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hash_keys`.
 
     ``level``: how often the keys were divided before, 0 … ``len(PRIMES)`` - 1.
@@ -157,7 +157,7 @@ def _choose_rule(kind: type) -> _Rule:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
     if issubclass(kind, type):
-        return lambda key: StandIn(key, hash((key.__module__, key.__qualname__)))
+        return lambda key: KeyStandIn(key, hash((key.__module__, key.__qualname__)))
     hash_method: Any = kind.__hash__
     if hash_method is tuple.__hash__:
         return _form_of_tuple
@@ -181,7 +181,7 @@ def _form_of_other(key: Any) -> Any:
     # One key for each such type: a complex NaN, NaT, and pandas' NA, whose comparisons also give
     # NA.
     kind = type(key)
-    return StandIn(kind, hash((kind.__module__, kind.__qualname__)))
+    return KeyStandIn(kind, hash((kind.__module__, kind.__qualname__)))
 
 
 def _form_of_tuple(key: tuple[Any, ...]) -> Any:
@@ -196,7 +196,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
             if type(part) is tuple:
                 levels.append((part, iter(part), []))
                 break
-            forms.append(form_of(part))
+            forms.append(canonical_form(part))
         else:
             levels.pop()
             form = original if all(map(is_, forms, original)) else tuple(forms)
@@ -209,28 +209,28 @@ def _form_of_frozenset(key: frozenset[Any]) -> Any:
     if PLAIN.issuperset(map(type, key)):
         return key
     members = list(key)
-    forms = list(map(form_of, members))
+    forms = list(map(canonical_form, members))
     return key if all(map(is_, forms, members)) else frozenset(forms)
 
 
 def _form_of_range(key: range) -> Any:
-    return StandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
+    return KeyStandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
 
 
 def _form_of_singleton(key: Any) -> Any:
     """Return a stand-in for an object that each process has once, such as a ``ZoneInfo``."""
-    if (token := token_of(key)) is not None:
-        return StandIn(token, hash(token))
+    if (token := get_token(key)) is not None:
+        return KeyStandIn(token, hash(token))
     try:
         pickled = pickle.dumps(key)
         is_singleton = pickle.loads(pickled) is key
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         is_singleton = False
     if is_singleton:
-        return StandIn(pickled, hash(pickled))
+        return KeyStandIn(pickled, hash(pickled))
     kind: Any = type(key)
     advice = "use a str, a number or a tuple as key"
-    if is_own(sys.modules.get(kind.__module__)):
+    if is_user_module(sys.modules.get(kind.__module__)):
         advice = (
             f"define __eq__ and __hash__ in {kind.__qualname__} (or make it a "
             f"@dataclass(frozen=True)), or {advice}"
@@ -261,6 +261,6 @@ def _dataclass_rule(kind: type) -> _Rule:
         if not generated:  # a hash of its own, which only the reduce side can check
             return _form_of_other(key)
         forms = _form_of_tuple(values)
-        return key if forms is values else StandIn((kind, forms), hash(forms))
+        return key if forms is values else KeyStandIn((kind, forms), hash(forms))
 
     return form_of_dataclass

@@ -23,7 +23,12 @@ import sys
 from collections.abc import Callable
 from typing import Protocol
 
-from map_reduce.util.machine import STATM, machine_is_short, memory_bytes, pages_of
+from map_reduce.util.machine import (
+    STATM,
+    is_machine_low_on_memory,
+    memory_bytes,
+    read_resident_pages,
+)
 from map_reduce.util.native import bytes_of_tables
 
 STEP_SHARE = 8
@@ -41,14 +46,14 @@ SHARE_OF_MACHINE = 0.5
 GROWTH_IN_MEMORY = 32
 """Small keys and values need this many times more room in memory than pickled."""
 
-LOOKS_PER_LOOK_AT_MACHINE = 16
+CHECKS_PER_MACHINE_CHECK = 16
 """After this many checks of the process, the free memory of the machine is checked too."""
 
 BYTES_PER_OBJECT = 96
 """A guess at the size of an object, if the process cannot be measured."""
 
 
-class Gauge(Protocol):
+class SpillGauge(Protocol):
     """Decides when data in memory must be written to disk."""
 
     bound_bytes: int
@@ -57,16 +62,16 @@ class Gauge(Protocol):
     def is_over(self) -> bool:
         """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
 
-    def is_filled(self, pickled_bytes: int) -> bool:
+    def is_over_after(self, pickled_bytes: int) -> bool:
         """Like :meth:`is_over`, after storing ``pickled_bytes`` more. Measures only if needed."""
 
-    def is_eased(self) -> bool:
+    def has_room_again(self) -> bool:
         """Whether there is room again after some data was freed."""
 
-    def relieved(self) -> None:
+    def note_spilled(self) -> None:
         """Note that everything possible was written to disk and freed."""
 
-    def grown(self) -> float:
+    def growth(self) -> float:
         """How much the process grew from the measurement at the last such call to the latest one,
         as a share of the limit."""
 
@@ -86,8 +91,8 @@ class MemoryGauge:
         measure: Callable[[], int] | None = None,
         is_short: Callable[[], bool] | None = None,
     ) -> None:
-        self._measure = measure or measure_of_process()
-        self._is_short = is_short or machine_is_short
+        self._measure = measure or choose_memory_probe()
+        self._is_short = is_short or is_machine_low_on_memory
         self._checks = 0
         self._unmeasured_bytes = 0
         self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
@@ -105,21 +110,21 @@ class MemoryGauge:
         if used_bytes > self._spill_bytes:
             return True
         self._checks += 1
-        if self._checks % LOOKS_PER_LOOK_AT_MACHINE:
+        if self._checks % CHECKS_PER_MACHINE_CHECK:
             return False
         return used_bytes > self._spill_bytes_min and self._is_short()
 
-    def is_filled(self, pickled_bytes: int) -> bool:
+    def is_over_after(self, pickled_bytes: int) -> bool:
         self._unmeasured_bytes += pickled_bytes
         return self._unmeasured_bytes * GROWTH_IN_MEMORY > self._step_bytes // 4 and self.is_over()
 
-    def is_eased(self) -> bool:
-        give_back()
+    def has_room_again(self) -> bool:
+        trim_heap()
         self._baseline_bytes = self._latest_bytes = self._measure()
         return self._baseline_bytes <= self._spill_bytes - self._step_bytes
 
-    def relieved(self) -> None:
-        give_back()
+    def note_spilled(self) -> None:
+        trim_heap()
         self._begin_at(self._measure())
 
     def _begin_at(self, used_bytes: int) -> None:
@@ -127,12 +132,12 @@ class MemoryGauge:
         self._spill_bytes_min = used_bytes + self._step_bytes
         self._spill_bytes = max(self.bound_bytes, self._spill_bytes_min)
 
-    def grown(self) -> float:
+    def growth(self) -> float:
         before, self._baseline_bytes = self._baseline_bytes, self._latest_bytes
         return (self._baseline_bytes - before) * self._share
 
 
-class Unbounded:
+class UnboundedGauge:
     """A gauge that never asks for a write to disk."""
 
     bound_bytes = sys.maxsize
@@ -140,49 +145,49 @@ class Unbounded:
     def is_over(self) -> bool:
         return False
 
-    def is_filled(self, pickled_bytes: int) -> bool:
+    def is_over_after(self, pickled_bytes: int) -> bool:
         return False
 
-    def is_eased(self) -> bool:
+    def has_room_again(self) -> bool:
         return True
 
-    def relieved(self) -> None:
+    def note_spilled(self) -> None:
         pass
 
-    def grown(self) -> float:
+    def growth(self) -> float:
         return 0.0
 
 
-class Pace:
+class BatchSizer:
     """Chooses how much to do between two checks of memory: more if it hardly grows.
 
     Args:
         first, most: how much to do until the first check, and at most between two checks.
     """
 
-    def __init__(self, gauge: Gauge, first: int, most: int) -> None:
-        self.now = min(first, most)
+    def __init__(self, gauge: SpillGauge, first: int, most: int) -> None:
+        self.size = min(first, most)
         self._gauge = gauge
         self._most = most
         self._done = 0
 
-    def look(self, done: int) -> bool:
+    def advance(self, done: int) -> bool:
         """Note the work done, and return whether memory is over its limit. Measures only if it is
-        time, and adapts ``now`` to the growth."""
+        time, and adapts ``size`` to the growth."""
         self._done += done
-        if self._done < self.now:
+        if self._done < self.size:
             return False
         self._done = 0
         over = self._gauge.is_over()
-        grown = self._gauge.grown()
-        if grown < 1 / 64:
-            self.now = min(2 * self.now, self._most)
-        elif grown > 1 / 16:
-            self.now = max(1, self.now // 4)
+        growth = self._gauge.growth()
+        if growth < 1 / 64:
+            self.size = min(2 * self.size, self._most)
+        elif growth > 1 / 16:
+            self.size = max(1, self.size // 4)
         return over
 
 
-def bound_of(memory_mb_max: int, slots: int) -> int:
+def spill_threshold(memory_mb_max: int, slots: int) -> int:
     """How many bytes of memory an attempt can use before it spills.
 
     Args:
@@ -200,12 +205,12 @@ def memory_of_machine() -> int:
 
 
 @functools.cache
-def measure_of_process() -> Callable[[], int]:
+def choose_memory_probe() -> Callable[[], int]:
     """A function that returns how many bytes of memory this process uses."""
     if not os.path.exists(STATM):
         return lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
     page = os.sysconf("SC_PAGE_SIZE")
-    return lambda: pages_of() * page
+    return lambda: read_resident_pages() * page
 
 
 @functools.cache
@@ -219,7 +224,7 @@ def _load_malloc_trim() -> Callable[[int], int] | None:
         return None
 
 
-def give_back() -> None:
+def trim_heap() -> None:
     """Return freed memory to the system, also from the middle of the heap."""
     trim = _load_malloc_trim()
     if trim is not None:

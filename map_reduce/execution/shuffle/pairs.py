@@ -29,7 +29,7 @@ from typing import Any
 from map_reduce.execution.shuffle.ranges import Indexed
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.util.native import compiled, kinds_of
-from map_reduce.util.ordering import PLAIN, ranks_of
+from map_reduce.util.ordering import PLAIN, choose_sort_key
 
 _KINDS = frozenset((str, bytes, int, bool, float, tuple))
 
@@ -42,7 +42,7 @@ KEYS_SHARE_MIN = 0.5
 """If the share of different keys is smaller, a dict groups the pairs faster."""
 
 
-class NotInOrder(Exception):
+class UnorderedKeys(Exception):
     """Keys cannot be compared, at least not directly."""
 
 
@@ -62,7 +62,7 @@ class Pairs:
         """Add pairs. Returns False if pairs with these keys must not be sorted."""
         self.keys += keys
         self.values += values
-        return are_in_one_order(keys)
+        return are_totally_ordered(keys)
 
     def take(self, segment: Segment) -> bool:
         """Add a segment's pairs. Returns the same as :meth:`add`."""
@@ -88,7 +88,7 @@ class Pairs:
                 return
             order = sorted(range(len(keys)), key=keys.__getitem__)
         except TypeError as error:
-            raise NotInOrder from error
+            raise UnorderedKeys from error
         if len(order) > 1:  # for one position, itemgetter would return the item itself
             pick = itemgetter(*order)
             self.keys, self.values = list(pick(keys)), list(pick(self.values))
@@ -98,7 +98,7 @@ class Pairs:
         self.keys, self.values = [], []
 
 
-def are_in_one_order(keys: list[Any]) -> bool:
+def are_totally_ordered(keys: list[Any]) -> bool:
     """Whether these keys are their own form, and any that are neither smaller nor larger are equal.
 
     Keys for which this is True can still fail to compare, which the sort finds out. It can be False
@@ -107,7 +107,7 @@ def are_in_one_order(keys: list[Any]) -> bool:
     kinds = kinds_of(keys)
     if len(kinds) <= 1 and kinds <= PLAIN:
         return True
-    return kinds <= _KINDS and ranks_of(keys) is None
+    return kinds <= _KINDS and choose_sort_key(keys) is None
 
 
 def are_mostly_different(keys: Indexed) -> bool:
@@ -122,7 +122,7 @@ def are_mostly_different(keys: Indexed) -> bool:
     return twice * len(keys) <= (1 - KEYS_SHARE_MIN) * len(sample) ** 2
 
 
-def grouped(keys: list[Any]) -> tuple[list[Any], list[int]]:
+def count_sorted_keys(keys: list[Any]) -> tuple[list[Any], list[int]]:
     """The different keys among sorted ``keys``, and how often each occurs."""
     if not any(map(eq, keys, islice(keys, 1, None))):
         return keys, [1] * len(keys)

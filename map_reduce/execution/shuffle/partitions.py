@@ -13,20 +13,24 @@ from itertools import accumulate, chain, pairwise
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
-from map_reduce.execution.shuffle.keys import PRIMES, hashes_of, partitions_of
-from map_reduce.execution.shuffle.pairs import Pairs, grouped
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, hash_keys
+from map_reduce.execution.shuffle.pairs import Pairs, count_sorted_keys
 from map_reduce.execution.shuffle.ranges import RangePartitioner
-from map_reduce.execution.shuffle.segments import encoded
-from map_reduce.execution.shuffle.serialization import at_a_time, pickles, told_of_unpicklable
+from map_reduce.execution.shuffle.segments import encode_segment
+from map_reduce.execution.shuffle.serialization import (
+    count_that_fits,
+    explain_unpicklable,
+    pickling_error,
+)
 from map_reduce.util.native import compiled
 
 VALUES_MAX = 1 << 16
 """Values in a segment. Small ones need a hundred times as much room in memory as in the file."""
 
 
-def written(
+def encode_groups(
     groups: dict[Any, Any],
     partitions: int,
     *,
@@ -56,7 +60,7 @@ def written(
         if ranges is not None:
             groups = dict(zip(groups, all_payloads, strict=True))
     if ranges is not None:
-        keys = ranges.stretches(groups)
+        keys = ranges.partition_keys(groups)
         payloads = []
     else:
         keys = [[] for _ in range(partitions)]
@@ -92,7 +96,7 @@ def _distribute(
         if done is None:
             return
         keys, payloads = keys[done:], payloads[done:]
-    targets = partitions_of(hashes_of(keys, plain), len(keys_by_partition), level)
+    targets = assign_partitions(hash_keys(keys, plain), len(keys_by_partition), level)
     add_key, add_payload = [
         [bucket.append for bucket in subset]
         for subset in (keys_by_partition, payloads_by_partition)
@@ -102,32 +106,32 @@ def _distribute(
         add_payload[partition](values)
 
 
-def written_as_they_came(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
+def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
     """Like :func:`encode_groups`, for ungrouped pairs: a key is written once for each value."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
     _distribute(pairs.keys, pairs.values, True, 0, keys, values)
     pairs.clear()
     for partition in range(partitions):
-        yield from encoded_pieces(partition, _cut_pairs(keys[partition], values[partition]))
+        yield from encode_pieces(partition, _cut_pairs(keys[partition], values[partition]))
         keys[partition] = values[partition] = []
 
 
-def written_in_order(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
+def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
     """Like :func:`encode_groups`, for sorted pairs, which their reader sorts again and groups."""
     cuts = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(cuts)):
         pieces = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
-        yield from encoded_pieces(partition, pieces)
+        yield from encode_pieces(partition, pieces)
 
 
-def encoded_in_order(
+def encode_sorted_chunks(
     partition: int, chunks: Iterable[tuple[list[Any], list[Any]]]
 ) -> Iterator[tuple[int, bytes]]:
     """Yield segments of sorted keys and values, each with the partition."""
     for keys, values in chunks:
         for subset, _, subset_values in _cut_pairs(keys, values):
-            yield partition, _encode_piece(partition, *grouped(subset), subset_values)
+            yield partition, _encode_piece(partition, *count_sorted_keys(subset), subset_values)
 
 
 _Piece = tuple[list[Any], list[int], list[Any]]
@@ -138,7 +142,9 @@ def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
     """Pieces of pairs: each key has one value."""
     first = 0
     while first < len(keys):
-        values_max = min(at_a_time(values, first, VALUES_MAX), at_a_time(keys, first, VALUES_MAX))
+        values_max = min(
+            count_that_fits(values, first, VALUES_MAX), count_that_fits(keys, first, VALUES_MAX)
+        )
         is_whole = values_max == len(keys)
         cut = slice(first, first + values_max)
         yield keys if is_whole else keys[cut], [1] * values_max, values if is_whole else values[cut]
@@ -154,8 +160,8 @@ def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
         last = max(first + 1, bisect_right(ends, before + VALUES_MAX, first))
         subset = payloads[first:last]
         values = subset[0] if len(subset) == 1 else _concatenate(subset)
-        values_max = at_a_time(values, 0, VALUES_MAX)
-        keys_max = at_a_time(keys, first, last - first)
+        values_max = count_that_fits(values, 0, VALUES_MAX)
+        keys_max = count_that_fits(keys, first, last - first)
         if keys_max < last - first:
             values_max = min(values_max, keys_max)
         if len(values) <= values_max:
@@ -171,10 +177,10 @@ def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
         first = last
 
 
-def pieces_of(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Piece]:
+def cut_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Piece]:
     """Pieces of groups whose values are already in one list."""
-    values_max = at_a_time(values, 0, VALUES_MAX)
-    keys_max = at_a_time(keys, 0, len(keys))
+    values_max = count_that_fits(values, 0, VALUES_MAX)
+    keys_max = count_that_fits(keys, 0, len(keys))
     if keys_max < len(keys):
         values_max = min(values_max, keys_max)
     if len(values) <= values_max:
@@ -183,7 +189,7 @@ def pieces_of(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator
         yield from _cut_by_values(keys, counts, values, values_max)
 
 
-def encoded_pieces(partition: int, pieces: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
+def encode_pieces(partition: int, pieces: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
     """Encode pieces as segments, as :func:`encode_groups` does."""
     for piece in pieces:
         yield partition, _encode_piece(partition, *piece), len(piece[2])
@@ -213,7 +219,7 @@ def _cut_by_values(
 
 def _encode_piece(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
     try:
-        return encoded(partition, keys, counts, values)
+        return encode_segment(partition, keys, counts, values)
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
@@ -222,23 +228,23 @@ def _encode_piece(partition: int, keys: list[Any], counts: list[int], values: li
 
 def _explain_unpicklable(
     keys: list[Any], counts: list[int], values: list[Any], error: Exception
-) -> Stopped:
+) -> UserCodeFailure:
     rest = iter(values)
     for key, count in zip(keys, counts, strict=True):
-        if reason := pickles(key):
-            return Stopped(
+        if reason := pickling_error(key):
+            return UserCodeFailure(
                 BadKeyError,
-                f"from map, the key {shown(key)}",
-                told_of_unpicklable(key, "key", reason),
+                f"from map, the key {format_value(key)}",
+                explain_unpicklable(key, "key", reason),
                 unpicklable=True,
             )
         for _ in range(count):
             value = next(rest)
-            if reason := pickles(value):
-                return Stopped(
+            if reason := pickling_error(value):
+                return UserCodeFailure(
                     BadPairError,
-                    f"from map, the value {shown(value)} of key {shown(key)}",
-                    told_of_unpicklable(value, "value", reason),
+                    f"from map, the value {format_value(value)} of key {format_value(key)}",
+                    explain_unpicklable(value, "value", reason),
                     unpicklable=True,
                 )
-    return Stopped(BadPairError, "from map", f"its output cannot be pickled: {error}")
+    return UserCodeFailure(BadPairError, "from map", f"its output cannot be pickled: {error}")

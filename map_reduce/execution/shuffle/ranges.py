@@ -9,10 +9,17 @@ from itertools import pairwise
 from typing import Any, Protocol
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Stopped
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.util.ordering import PLAIN, IncomparableError, Key, by_rank, in_order, less
+from map_reduce.util.ordering import (
+    PLAIN,
+    IncomparableError,
+    Key,
+    call_with_sort_key,
+    in_order,
+    less,
+)
 
 
 class Indexed(Protocol):
@@ -48,7 +55,7 @@ class RangePartitioner:
         firsts = [len(ordered) * cut // ranges for cut in range(1, ranges)] if ordered else []
         return cls([ordered[first] for first in firsts])
 
-    def stretches(self, keys: Iterable[Any]) -> list[list[Any]]:
+    def partition_keys(self, keys: Iterable[Any]) -> list[list[Any]]:
         """Sort keys and divide them by partition.
 
         Raises:
@@ -72,9 +79,9 @@ class RangePartitioner:
             return [*positions, len(ordered)]
 
         try:
-            return by_rank(ends, ordered + self._bounds)
+            return call_with_sort_key(ends, ordered + self._bounds)
         except IncomparableError as error:
-            raise Unsortable(error) from error
+            raise UnsortableKeys(error) from error
 
     def cuts_of_one_type(self, ordered: Indexed) -> list[int] | None:
         """Like :meth:`cuts`, for keys that are all str or all ints. Returns None if a bound has
@@ -98,15 +105,15 @@ def sorted_keys(keys: Iterable[Any]) -> list[Any]:
     try:
         return in_order(keys)
     except IncomparableError as error:
-        raise Unsortable(error) from error
+        raise UnsortableKeys(error) from error
 
 
-class Unsortable(Stopped):
+class UnsortableKeys(UserCodeFailure):
     """Two keys have no order."""
 
     def __init__(self, error: IncomparableError, origins_text: str = "") -> None:
         self.error = error
-        first, other = map(shown, error.values)
+        first, other = map(format_value, error.values)
         super().__init__(
             BadKeyError,
             f"in sorting by keys{': ' if origins_text else ''}{origins_text}",
@@ -119,12 +126,12 @@ class Unsortable(Stopped):
     def keys(self) -> tuple[Any, Any]:
         return self.error.values
 
-    def told_from(self, origins_text: str) -> Unsortable:
+    def with_origins(self, origins_text: str) -> UnsortableKeys:
         """The same error, with the origin of the keys."""
-        return Unsortable(self.error, origins_text)
+        return UnsortableKeys(self.error, origins_text)
 
 
-def compare(key: Any) -> None:
+def compare_with_itself(key: Any) -> None:
     """Raise what the key's own ``<`` raises even for itself. If the key has no order, raise
     nothing: that is the job's fault, not the record's."""
     if type(key) not in PLAIN:

@@ -15,10 +15,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from map_reduce.execution.shuffle.segments import HEADER, Header, Segment, decoded, header_of
+from map_reduce.execution.shuffle.segments import (
+    HEADER,
+    Segment,
+    SegmentHeader,
+    decode_segment,
+    read_header,
+)
 
 
-class Runs:
+class RunFile:
     """A file of runs.
 
     Args:
@@ -55,9 +61,9 @@ class Runs:
             assert self._file is not None
             yield os.pread(self._file.fileno(), length, offset)
 
-    def decoded(self, partition: int) -> Iterator[tuple[Header, Segment, str]]:
+    def decoded(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield the decoded segments of a partition, each with a name for messages."""
-        return map(decoded_whole, self.segments(partition))
+        return map(decode_own_segment, self.segments(partition))
 
     def bytes_of(self, partition: int) -> int:
         return sum(length for _, length in self._places[partition])
@@ -72,8 +78,8 @@ class Runs:
         self._places = [[] for _ in range(self.partitions)]
 
 
-def decoded_whole(data: bytes) -> tuple[Header, Segment, str]:
+def decode_own_segment(data: bytes) -> tuple[SegmentHeader, Segment, str]:
     """Decode a segment that this process has written."""
-    header = header_of(data, "what was put on disk")
+    header = read_header(data, "what was put on disk")
     body = memoryview(data)[HEADER.size :]
-    return header, decoded(header, body, "what was put on disk"), "this task"
+    return header, decode_segment(header, body, "what was put on disk"), "this task"

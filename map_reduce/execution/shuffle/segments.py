@@ -26,22 +26,22 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BlockCorruptError
-from map_reduce.execution.shuffle.keys import fingerprint_of
+from map_reduce.execution.shuffle.keys import fingerprint_keys
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.util.native import compiled
 
-MAGIC, ADDED = b"MRs1", b"MRs+"
+MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
 """The first bytes of a segment; see :func:`mark_as_sums`."""
 
 HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
-HASHES = 1 << 64
+FINGERPRINT_MODULUS = 1 << 64
 
 LONG_BYTES = 1 << 16
 """Longer bodies get their checksum from ``isal``, which computes the same ten times faster."""
 
 
-class Header(NamedTuple):
+class SegmentHeader(NamedTuple):
     """The header of a segment. ``added``: whether its ints were added up without a combiner."""
 
     partition: int
@@ -98,7 +98,7 @@ class Segment:
         return self.lists[2]
 
 
-def encoded(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
+def encode_segment(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
     """Encode a partition with these keys. ``counts`` has the number of each key's values, and can
     be empty if each has one.
 
@@ -108,21 +108,21 @@ def encoded(partition: int, keys: list[Any], counts: list[int], values: list[Any
     if len(values) == len(keys):  # and no key is without values
         counts = []
     body = dump_lists(keys, counts, values, apart=1)
-    return with_header(partition, len(keys), len(values), fingerprint_of(keys), body)
+    return with_header(partition, len(keys), len(values), fingerprint_keys(keys), body)
 
 
 def with_header(partition: int, keys: int, values: int, fingerprint: int, body: bytes) -> bytes:
     """Add the header to a body."""
-    fields = (partition, keys, values, fingerprint % HASHES, len(body))
+    fields = (partition, keys, values, fingerprint % FINGERPRINT_MODULUS, len(body))
     return HEADER.pack(MAGIC, *fields, _checksum(fields, body)) + body
 
 
-def as_sums(segment: bytes) -> bytes:
+def mark_as_sums(segment: bytes) -> bytes:
     """The segment, with a mark that its ints were added up without a combiner."""
-    return b"".join((ADDED, memoryview(segment)[len(MAGIC) :]))
+    return b"".join((SUMS_MAGIC, memoryview(segment)[len(MAGIC) :]))
 
 
-def header_of(data: bytes, source: str) -> Header:
+def read_header(data: bytes, source: str) -> SegmentHeader:
     """Read the header at the start of ``data``.
 
     Raises:
@@ -131,12 +131,12 @@ def header_of(data: bytes, source: str) -> Header:
     if len(data) < HEADER.size:
         raise BlockCorruptError(f"{source} ends within the header of a segment")
     magic, *fields = HEADER.unpack_from(data)
-    if magic not in (MAGIC, ADDED):
+    if magic not in (MAGIC, SUMS_MAGIC):
         raise BlockCorruptError(f"{source} has no segment where one should begin")
-    return Header._make((*fields, magic == ADDED))
+    return SegmentHeader._make((*fields, magic == SUMS_MAGIC))
 
 
-def decoded(header: Header, body: bytes | memoryview, source: str) -> Segment:
+def decode_segment(header: SegmentHeader, body: bytes | memoryview, source: str) -> Segment:
     """Decode a segment.
 
     Raises:

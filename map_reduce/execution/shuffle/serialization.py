@@ -24,8 +24,8 @@ import pickle
 from typing import Any, BinaryIO
 
 from map_reduce.errors import FunctionError, MapReduceError
-from map_reduce.pickling.objects import is_read
-from map_reduce.util.lazy import Late
+from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled, kinds_of
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -33,7 +33,7 @@ TYPE_CHECKING = False  # as in ``util/environment.py``
 if TYPE_CHECKING:
     from map_reduce.pickling import pickler
 else:
-    pickler = Late("map_reduce.pickling.pickler")
+    pickler = LazyModule("map_reduce.pickling.pickler")
 
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
@@ -61,7 +61,7 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
     return dumps_unread(lists) if unread else dumps(lists)
 
 
-def at_a_time(values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES) -> int:
+def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES) -> int:
     """How many ``values`` from ``first`` on fit into a pickle of about ``bytes_max``.
 
     Estimated from a few of them; between 1 and ``most``.
@@ -109,7 +109,7 @@ def load(
         raise kind(f"{description} cannot be unpickled: {type(error).__name__}: {error}") from error
 
 
-def told_of_unpicklable(value: Any, role: str, reason: str) -> str:
+def explain_unpicklable(value: Any, role: str, reason: str) -> str:
     """Explain that a key or value from map cannot be sent, and what to return instead."""
     return (
         f"a {role} of type {type(value).__name__} cannot be sent to another process ({reason}); "
@@ -117,7 +117,7 @@ def told_of_unpicklable(value: Any, role: str, reason: str) -> str:
     )
 
 
-def pickles(value: Any) -> str:
+def pickling_error(value: Any) -> str:
     """Why ``value`` cannot be pickled, or "" if it can."""
     try:
         dumps_unread(value)
@@ -152,14 +152,14 @@ def _repeats_texts(values: list[Any]) -> bool:
 
 def read_iterator(value: Any) -> Any:
     """The value, or the list of its items if it is an iterator. Raises what the iterator raises."""
-    return list(value) if is_read(type(value)) else value
+    return list(value) if is_pickled_as_list(type(value)) else value
 
 
 def dumps(value: Any) -> bytes:
     """Pickle a value, with the items of its iterators. Raises what either raises."""
-    return pickler.dump_bytes(value, pickler.ReadingPickler)
+    return pickler.dump_bytes(value, pickler.IteratorReadingPickler)
 
 
 def dumps_unread(value: Any) -> bytes:
     """Pickle a value with nothing in place of its iterators, which are not read."""
-    return pickler.dump_bytes(value, pickler.NotReadingPickler)
+    return pickler.dump_bytes(value, pickler.IteratorSkippingPickler)

@@ -18,17 +18,23 @@ from map_reduce.errors import (
     ClusterError,
     MapReduceError,
 )
-from map_reduce.execution.shuffle.segments import HEADER, Header, Segment, decoded, header_of
+from map_reduce.execution.shuffle.segments import (
+    HEADER,
+    Segment,
+    SegmentHeader,
+    decode_segment,
+    read_header,
+)
 from map_reduce.messages.local_files import LocalSource
 from map_reduce.messages.work import ReduceWork
 
-USELESS_NAMED_MAX = 10_000
+UNUSABLE_SOURCES_MAX = 10_000
 """More sources would not fit in a message. The next attempt finds the others."""
 
 _INTS = frozenset((int, bool))
 
 
-class UselessSources(Exception):
+class UnusableSources(Exception):
     """Sources, given by their numbers, are damaged, or have sums that cannot be used."""
 
     def __init__(self, numbers: Sequence[int], error: MapReduceError) -> None:
@@ -39,11 +45,11 @@ class UselessSources(Exception):
 
 class _SegmentLocation(NamedTuple):
     number: int
-    header: Header
+    header: SegmentHeader
     body: int  # its offset in the file
 
 
-class Sources:
+class ShuffleReader:
     """The segments in ``files``, which are in the order of splits.
 
     Args:
@@ -67,7 +73,7 @@ class Sources:
                 try:
                     self._scan(number, source, opened)
                 except BlockCorruptError as error:
-                    raise UselessSources([number], error) from error
+                    raise UnusableSources([number], error) from error
 
     def _scan(self, number: int, source: LocalSource, opened: _OpenFileCache) -> None:
         if not source.length_bytes:
@@ -77,7 +83,7 @@ class Sources:
         last = -1
         file = opened.descriptor(source.path)
         while position < end:
-            header = header_of(os.pread(file, min(HEADER.size, end - position), position), name)
+            header = read_header(os.pread(file, min(HEADER.size, end - position), position), name)
             body = position + HEADER.size
             position = body + header.body_bytes
             if position > end:
@@ -97,7 +103,7 @@ class Sources:
     def has(self, partition: int) -> bool:
         return bool(self._locations[partition])
 
-    def segments(self, partition: int) -> Iterator[tuple[Header, Segment, str]]:
+    def segments(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield the segments of one partition in the order of splits, with the name of each source.
 
         Raises:
@@ -115,14 +121,14 @@ class Sources:
                     opened.descriptor(self._files[number].path), header.body_bytes, body
                 )
                 try:
-                    segment = decoded(header, data, name)
+                    segment = decode_segment(header, data, name)
                 except BlockCorruptError as error:
-                    raise UselessSources([number], error) from error
+                    raise UnusableSources([number], error) from error
                 if added and not header.added and not _INTS.issuperset(map(type, segment.values)):
                     raise self._unusable_sums(self._names[added[0]], name)
                 yield header, segment, name
 
-    def _unusable_sums(self, added: str, others: str) -> UselessSources:
+    def _unusable_sums(self, added: str, others: str) -> UnusableSources:
         locations = chain.from_iterable(self._locations.values())
         numbers = sorted({location.number for location in locations if location.header.added})
         reason = (
@@ -130,7 +136,7 @@ class Sources:
             f"result, because there are other numbers in {others}: the map tasks run again "
             "without early addition"
         )
-        return UselessSources(numbers[:USELESS_NAMED_MAX], ClusterError(reason))
+        return UnusableSources(numbers[:UNUSABLE_SOURCES_MAX], ClusterError(reason))
 
 
 class _OpenFileCache:

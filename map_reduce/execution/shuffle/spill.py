@@ -9,14 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from map_reduce.execution.shuffle.memory import Gauge, Pace
+from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.partitions import written, written_as_they_came, written_in_order
+from map_reduce.execution.shuffle.partitions import (
+    encode_groups,
+    encode_sorted_pairs,
+    encode_unsorted_pairs,
+)
 from map_reduce.execution.shuffle.ranges import RangePartitioner
-from map_reduce.execution.shuffle.runs import Runs
+from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs, SumTable
 
-HeldPairs = dict[Any, Any] | Pairs | PackedPairs | SumTable | GroupTable
+BufferedPairs = dict[Any, Any] | Pairs | PackedPairs | SumTable | GroupTable
 """What a map task holds in memory: groups; pairs, sorted if partitions are ranges; pairs as bytes;
 or a table, if partitions depend on hashes."""
 
@@ -27,16 +31,18 @@ class Spiller:
     ``ranges``: the ranges that decide a key's partition; None: its hash decides.
     """
 
-    def __init__(self, gauge: Gauge, runs: Runs, ranges: RangePartitioner | None = None) -> None:
+    def __init__(
+        self, gauge: SpillGauge, runs: RunFile, ranges: RangePartitioner | None = None
+    ) -> None:
         self._ranges = ranges
         self.gauge = gauge
         self.runs = runs
         self.values = 0  # in all segments written so far
 
-    def pace(self, first: int, most: int) -> Pace:
-        return Pace(self.gauge, first, most)
+    def sizer(self, first: int, most: int) -> BatchSizer:
+        return BatchSizer(self.gauge, first, most)
 
-    def spill(self, groups: HeldPairs, *, plain: bool = True, listed: bool = True) -> None:
+    def spill(self, groups: BufferedPairs, *, plain: bool = True, listed: bool = True) -> None:
         """Write the groups as a run, and empty them.
 
         Raises:
@@ -45,7 +51,7 @@ class Spiller:
         """
         self.runs.add(self._encode(groups, plain, listed))
         groups.clear()
-        self.gauge.relieved()
+        self.gauge.note_spilled()
 
     def forget(self) -> None:
         """Delete everything on disk: the map starts again."""
@@ -53,7 +59,7 @@ class Spiller:
         self.values = 0
 
     def segments(
-        self, groups: HeldPairs, *, plain: bool = True, listed: bool = True
+        self, groups: BufferedPairs, *, plain: bool = True, listed: bool = True
     ) -> Iterator[tuple[int, bytes]]:
         """Yield everything on disk and these groups, which are emptied, as segments by partition,
         each after its partition. Raises as :meth:`spill`."""
@@ -67,20 +73,22 @@ class Spiller:
             yield from self._encode(groups, plain, listed)
             groups.clear()
 
-    def _encode(self, groups: HeldPairs, plain: bool, listed: bool) -> Iterator[tuple[int, bytes]]:
+    def _encode(
+        self, groups: BufferedPairs, plain: bool, listed: bool
+    ) -> Iterator[tuple[int, bytes]]:
         ranges = self._ranges
         if isinstance(groups, Pairs):
             if ranges is None:
-                segments = written_as_they_came(groups, self.runs.partitions)
+                segments = encode_unsorted_pairs(groups, self.runs.partitions)
             else:
-                segments = written_in_order(groups, ranges)
+                segments = encode_sorted_pairs(groups, ranges)
         elif isinstance(groups, PackedPairs):
-            segments = groups.written(self.runs.partitions, ranges)
+            segments = groups.encode(self.runs.partitions, ranges)
         elif isinstance(groups, GroupTable | SumTable):
-            segments = groups.written(self.runs.partitions)
+            segments = groups.encode(self.runs.partitions)
         else:
             partitions = self.runs.partitions
-            segments = written(groups, partitions, plain=plain, listed=listed, ranges=ranges)
+            segments = encode_groups(groups, partitions, plain=plain, listed=listed, ranges=ranges)
         for partition, data, values in segments:
             self.values += values
             yield partition, data

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from typing import Any
 
-from map_reduce.execution.shuffle.keys import PRIMES, fingerprint_of
+from map_reduce.execution.shuffle.keys import PRIMES, fingerprint_keys
 from map_reduce.execution.shuffle.pairs import Pairs, are_mostly_different
 from map_reduce.execution.shuffle.partitions import (
     VALUES_MAX,
-    encoded_pieces,
-    pieces_of,
-    written_in_order,
+    cut_flat_groups,
+    encode_pieces,
+    encode_sorted_pairs,
 )
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.segments import Segment, with_header
@@ -66,9 +66,9 @@ class SumTable:
         """Forget all keys, and free their memory."""
         self.table.clear()
 
-    def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
+    def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
         """The segments, as :func:`partitions.encode_groups` yields them."""
-        hashes = fingerprint_of(("",))  # as for all text
+        hashes = fingerprint_keys(("",))  # as for all text
         for partition, body, count in self._pickled(partitions, counts=True):
             head = partition, count, count, hashes
             yield partition, with_header(*head, body), count
@@ -113,7 +113,7 @@ class GroupTable:
         """Forget all keys and values, and free their memory."""
         self._table.clear()
 
-    def written(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
+    def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
         """The segments, as :func:`partitions.encode_groups` yields them. This empties the table."""
         sizes = self._table.deal(partitions, PRIMES[0])
         keys, counts, values = self._table.listed()
@@ -123,8 +123,8 @@ class GroupTable:
             if size:
                 key_counts = counts[first : first + size]
                 end = start + sum(key_counts)
-                pieces = pieces_of(keys[first : first + size], key_counts, values[start:end])
-                yield from encoded_pieces(partition, pieces)
+                pieces = cut_flat_groups(keys[first : first + size], key_counts, values[start:end])
+                yield from encode_pieces(partition, pieces)
                 first, start = first + size, end
 
     def segment(self) -> Segment:
@@ -173,7 +173,7 @@ class PackedPairs:
             and not are_mostly_different(self._pairs)
         )
 
-    def written(
+    def encode(
         self, partitions: int, ranges: RangePartitioner | None
     ) -> Iterator[tuple[int, bytes, int]]:
         """The segments, as ``partitions.encode_groups`` gives them."""
@@ -186,10 +186,10 @@ class PackedPairs:
             pairs.sort()
             cuts = ranges.cuts_of_one_type(pairs)
             if cuts is None:
-                yield from written_in_order(self._as_lists(), ranges)
+                yield from encode_sorted_pairs(self._as_lists(), ranges)
                 return
             ends = cuts
-        hashes = fingerprint_of((pairs[0],))  # as of all keys of their type
+        hashes = fingerprint_keys((pairs[0],))  # as of all keys of their type
         for partition, (first, last) in enumerate(pairwise(ends)):
             for body, count in self._pickled(first, last):
                 head = partition, count, count, hashes
@@ -249,7 +249,7 @@ class PackedPairs:
             done += len(keys)
 
 
-def moved(table: SumTable) -> dict[Any, int]:
+def table_to_dict(table: SumTable) -> dict[Any, int]:
     """Convert a table to a dict."""
     sums: dict[Any, int] = {}
     for _, segment in table.segments():

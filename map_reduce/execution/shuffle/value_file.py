@@ -74,7 +74,7 @@ class _Storage:
             self._file.close()
 
 
-class Version:
+class ValuesVersion:
     """The identity of some stored values, as opposed to their sorted copies.
 
     Attributes:
@@ -85,10 +85,10 @@ class Version:
     __slots__ = ("copies", "is_stale")
 
     def __init__(self) -> None:
-        self.copies: set[Version] = set()
+        self.copies: set[ValuesVersion] = set()
         self.is_stale = False
 
-    def copy_from(self, source: Version) -> None:
+    def copy_from(self, source: ValuesVersion) -> None:
         """Note that this version has copies of the source's values."""
         for other in {source, *source.copies} - {self}:
             other.copies.add(self)
@@ -105,7 +105,7 @@ class ValuePiece:
 
     __slots__ = ("pinned", "place", "storage", "version")
 
-    def __init__(self, storage: _Storage, data: bytes, version: Version) -> None:
+    def __init__(self, storage: _Storage, data: bytes, version: ValuesVersion) -> None:
         self.storage = storage
         self.place = storage.write(data)
         self.version = version
@@ -236,7 +236,7 @@ class PieceCache:
                 self._set_pins(piece, values, self._save(piece, values))
         self._pins_max = 2 * self._pins + PIECES_KEPT
 
-    def _find_changes_of_copies(self, version: Version) -> None:
+    def _find_changes_of_copies(self, version: ValuesVersion) -> None:
         for piece, values in self._loaded.items():
             if piece.version in version.copies and can_change(values):
                 self._mark_copies_if_changed(piece, values)
@@ -279,7 +279,9 @@ class ValueFile:
         """Return the file to write to: a new one in a fork by user code."""
         return self if self._storage.is_writable else self.sibling()
 
-    def write(self, values: list[Any], version: Version, pinned: Container[int] = ()) -> ValuePiece:
+    def write(
+        self, values: list[Any], version: ValuesVersion, pinned: Container[int] = ()
+    ) -> ValuePiece:
         """Write a piece.
 
         Args:
@@ -307,7 +309,7 @@ def _try_to_pickle(values: list[Any]) -> bytes | None:
         return None
 
 
-def _check_current(version: Version) -> None:
+def _check_current(version: ValuesVersion) -> None:
     if version.is_stale:
         raise RuntimeError(
             "this key has too many values for memory, so a sorted copy of the list has copies of "

@@ -12,10 +12,10 @@ from functools import partial
 
 import msgspec
 
-from map_reduce.jobs.executor.fetch import Fetching, fetch_failure
-from map_reduce.jobs.executor.output import TaskOutputs
-from map_reduce.jobs.master.context import Self
-from map_reduce.jobs.steps import Crew, Driver, Steps
+from map_reduce.jobs.executor.fetch import InputFetcher, fetch_failure
+from map_reduce.jobs.executor.printed_lines import PrintedLines
+from map_reduce.jobs.master.context import LocalPeer
+from map_reduce.jobs.steps import Driver, Steps, ThreadGroup
 from map_reduce.messages import (
     AttemptId,
     Busy,
@@ -34,7 +34,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.transport import Clock
-from map_reduce.workers.protocol import Assignment, Made, WorkerPool
+from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 CHECK_TIMEOUT_S = 30.0
 
@@ -71,12 +71,12 @@ class FunctionChecker:
 
     def __init__(
         self,
-        me: Self,
+        me: LocalPeer,
         clock: Clock,
         driver: Driver,
         pool: WorkerPool,
-        fetcher: Fetching,
-        printed: TaskOutputs,
+        fetcher: InputFetcher,
+        printed: PrintedLines,
         on_verdict: Callable[[str], None],
     ) -> None:
         self._me = me
@@ -119,7 +119,7 @@ class FunctionChecker:
             timeout_s=CHECK_TIMEOUT_S,
             careful=False,
         )
-        self._driver.start(Crew.CHECKERS, self._run(order))
+        self._driver.start(ThreadGroup.CHECKERS, self._run(order))
         return Done()
 
     def verdict(self, check_id: str) -> Message:
@@ -137,7 +137,7 @@ class FunctionChecker:
         return check is None or check.verdict.ready
 
     def _run(self, order: StartAttempt) -> Steps[None]:
-        def ended(outcome: Outcome, output: Made) -> None:
+        def ended(outcome: Outcome, output: OutputData) -> None:
             failure = outcome.failure if isinstance(outcome, Failed) else None
             sampled = outcome if isinstance(outcome, Sampled) else None
             with self._lock:

@@ -26,14 +26,14 @@ import msgspec
 
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.executor.checks import FunctionChecker
-from map_reduce.jobs.executor.fetch import Fetching, Wanted, fetch_failure
-from map_reduce.jobs.executor.output import TaskOutputs
+from map_reduce.jobs.executor.fetch import InputFetcher, IsWanted, fetch_failure
 from map_reduce.jobs.executor.output_store import OutputStore, is_inline
+from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.reporter import MasterContact, MasterReporter
-from map_reduce.jobs.executor.state import Services
-from map_reduce.jobs.executor.work_totals import WorkDone
-from map_reduce.jobs.master.context import Self
-from map_reduce.jobs.steps import Crew, Driver, Steps, in_one
+from map_reduce.jobs.executor.state import ExecutorState
+from map_reduce.jobs.executor.work_totals import WorkCounter
+from map_reduce.jobs.master.context import LocalPeer
+from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -52,15 +52,15 @@ from map_reduce.messages import (
     StartAttempt,
     StopAttempt,
     WholeWork,
-    block_of,
+    get_split_block,
 )
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
-from map_reduce.util.lazy import Log
-from map_reduce.workers.protocol import Assignment, Made, WorkerPool
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 class ExecutorSettings(NamedTuple):
@@ -87,12 +87,12 @@ class ExecutorObservers(msgspec.Struct, frozen=True):
         on_verdict: called with a check's id when its verdict is ready.
     """
 
-    printed: TaskOutputs = msgspec.field(default_factory=TaskOutputs)
-    totals: WorkDone = msgspec.field(default_factory=WorkDone)
+    printed: PrintedLines = msgspec.field(default_factory=PrintedLines)
+    totals: WorkCounter = msgspec.field(default_factory=WorkCounter)
     on_verdict: Callable[[str], None] = lambda check_id: None
 
 
-class Attempts:
+class Executor:
     """Runs the attempts of one node. Safe to use from many threads.
 
     Args:
@@ -103,11 +103,11 @@ class Attempts:
     def __init__(
         self,
         *,
-        me: Self,
+        me: LocalPeer,
         clock: Clock,
         driver: Driver,
         pool: WorkerPool,
-        fetching: Callable[[Wanted], Fetching],
+        fetching: Callable[[IsWanted], InputFetcher],
         outputs: OutputStore,
         masters: MasterContact,
         settings: ExecutorSettings,
@@ -123,7 +123,7 @@ class Attempts:
         self._alone = settings.alone
         self._fetcher = fetching(self._is_wanted)
         self._lock = threading.Lock()  # guards the state
-        self._state = Services(
+        self._state = ExecutorState(
             now_s=clock.now_s,
             attempts_max=settings.attempts_max,
             give_up_s=settings.give_up_s,
@@ -138,7 +138,7 @@ class Attempts:
             me, clock, driver, pool, self._fetcher, observers.printed, observers.on_verdict
         )
 
-    def ordered(self, message: OrderAttempts) -> Message:
+    def handle_orders(self, message: OrderAttempts) -> Message:
         """Answer a batch of orders from a master."""
         return answer_each(message.orders, self._handle_order)
 
@@ -160,7 +160,7 @@ class Attempts:
             elif self._alone:
                 self._driver.finish(self._fetch_and_submit(order))
             else:
-                self._driver.start(Crew.FETCHERS, self._fetch_and_submit(order))
+                self._driver.start(ThreadGroup.FETCHERS, self._fetch_and_submit(order))
         return answer
 
     def adopt(self, message: AdoptJob) -> Message:
@@ -168,7 +168,9 @@ class Attempts:
         with self._lock:
             answer, again = self._state.adopt(message)
         if again:
-            self._driver.start(Crew.KEEPERS, in_one(partial(self._reporter.report_ends, again)))
+            self._driver.start(
+                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, again))
+            )
         return answer
 
     def stop(self, order: StopAttempt) -> Answer:
@@ -204,7 +206,7 @@ class Attempts:
     def has_verdict(self, check_id: str) -> bool:
         return self._checker.has_verdict(check_id)
 
-    def signs_of_life(self) -> Steps[None]:
+    def send_heartbeats(self) -> Steps[None]:
         """Send one round of heartbeats to the masters that this node works for."""
         yield from self._reporter.send_heartbeats(self._pool.running())
 
@@ -215,11 +217,11 @@ class Attempts:
     def _local_input(self, order: StartAttempt) -> LocalInput | None:
         """The input of an attempt, or None if something has to be fetched."""
         work = order.work
-        if not isinstance(work, MapWork | WholeWork) or block_of(work.split) is not None:
+        if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
         if order.functions.ref is None:
             return LocalInput()
-        functions = self._fetcher.functions_of(order.attempt.job_id)
+        functions = self._fetcher.find_functions_file(order.attempt.job_id)
         return None if functions is None else LocalInput(functions)
 
     def _fetch_and_submit(self, order: StartAttempt) -> Steps[None]:
@@ -236,13 +238,13 @@ class Attempts:
             self._fetcher.forget(order.attempt)
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
-        def ended(outcome: Outcome, output: Made) -> None:
+        def ended(outcome: Outcome, output: OutputData) -> None:
             is_small = not isinstance(outcome, ReduceOutput) or is_inline(outcome)
             if isinstance(output, bytes) or (output is None and (is_small or self._alone)):
                 # No file and no other node is involved, so a thread would cost more than the work.
                 self._driver.finish(self._finish(order, outcome, output))
             else:
-                self._driver.start(Crew.KEEPERS, self._finish(order, outcome, output))
+                self._driver.start(ThreadGroup.STORERS, self._finish(order, outcome, output))
 
         try:
             gave_back = partial(self._reporter.report_rest, order)
@@ -251,9 +253,9 @@ class Attempts:
             self._pool.submit(Assignment(order, local, ended, gave_back, wrote))
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
-            self._driver.start(Crew.KEEPERS, self._finish(order, failed, None))
+            self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
-    def _finish(self, order: StartAttempt, outcome: Outcome, output: Made) -> Steps[None]:
+    def _finish(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[None]:
         """Store the output of an ended attempt, and report its end."""
         self._fetcher.forget(order.attempt)
         if not self._is_wanted(order):

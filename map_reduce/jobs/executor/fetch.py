@@ -17,9 +17,9 @@ from urllib.parse import quote
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.executor.links import Links
-from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, Shuffling
-from map_reduce.jobs.steps import Steps, in_one
+from map_reduce.jobs.executor.links import ShuffleLinks
+from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, ShuffleClient
+from map_reduce.jobs.steps import Steps, as_steps
 from map_reduce.messages import (
     AttemptId,
     CheckWork,
@@ -28,25 +28,25 @@ from map_reduce.messages import (
     ReduceWork,
     SampleWork,
     StartAttempt,
-    block_of,
+    get_split_block,
     names,
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.transport.peers import Peers
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 from map_reduce.util.scratch import remove
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-Wanted = Callable[[StartAttempt], bool]
+IsWanted = Callable[[StartAttempt], bool]
 """Whether an attempt is still wanted."""
 
 
-class Fetching(Protocol):
+class InputFetcher(Protocol):
     """Fetches what attempts need. A node uses :class:`Fetcher`."""
 
-    def functions_of(self, job_id: str) -> Path | None:
+    def find_functions_file(self, job_id: str) -> Path | None:
         """Return the file with a job's functions, or None if it was not fetched."""
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
@@ -78,16 +78,16 @@ class Fetcher:
         peers: Peers,
         blocks: RingBlocks,
         store: BlockStore,
-        links: Links,
+        links: ShuffleLinks,
         scratch: Path,
-        wanted: Wanted,
+        wanted: IsWanted,
         now_s: Callable[[], float],
         *,
         shuffles: bool = True,
     ) -> None:
         self._shuffles = shuffles
         self._blocks = blocks
-        self._shuffle = Shuffling(peers, store, links, wanted, now_s)
+        self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
         self._scratch = scratch
         self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
         self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
@@ -98,7 +98,7 @@ class Fetcher:
         return self._scratch / f"of-{quote(job_id, safe='')}"
 
     def folder(self, attempt: AttemptId) -> Path:
-        return self._job_folder(attempt.job_id) / f"{attempt.phase}-{names.of_attempt(attempt)}"
+        return self._job_folder(attempt.job_id) / f"{attempt.phase}-{names.attempt_suffix(attempt)}"
 
     def forget(self, attempt: AttemptId) -> None:
         """Delete what was fetched for this attempt alone."""
@@ -137,7 +137,7 @@ class Fetcher:
         folder.mkdir(parents=True, exist_ok=True)
         return folder
 
-    def functions_of(self, job_id: str) -> Path | None:
+    def find_functions_file(self, job_id: str) -> Path | None:
         """The file with a job's functions, or None if it was not fetched."""
         path = self._functions_path(job_id)
         return path if path.exists() else None
@@ -149,7 +149,7 @@ class Fetcher:
             LostSource: a map output can't be fetched.
             MapReduceError: a block can't be fetched, or the attempt is no longer wanted.
         """
-        return in_one(partial(self._fetch, order))
+        return as_steps(partial(self._fetch, order))
 
     def _fetch(self, order: StartAttempt) -> LocalInput:
         functions = self._fetch_functions(order)
@@ -163,7 +163,7 @@ class Fetcher:
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
-        block = block_of(work.split)
+        block = get_split_block(work.split)
         if block is not None:
             folder = self._make_folder(order)
             return LocalInput(functions, self._blocks.fetch(block, folder / "split"))
@@ -189,7 +189,7 @@ class Fetcher:
         sources = []
         for number, split in enumerate(work.splits):
             path = Path()
-            if (block := block_of(split)) is not None:
+            if (block := get_split_block(split)) is not None:
                 path = self._blocks.fetch(block, self._make_folder(order) / f"split-{number}")
             sources.append(LocalSource(path, 0, 0))
         return tuple(sources)

@@ -10,7 +10,7 @@ import threading
 
 from map_reduce.jobs.executor.fetch_window import FetchWindow
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.lanes import LaneCall, Lanes
+from map_reduce.transport.lanes import LaneCall, LaneExecutor
 
 THREADS_MAX = 12
 """The number of requests under way in all. Each holds one reply in memory."""
@@ -19,14 +19,14 @@ THREADS_MAX = 12
 WINDOWS_KEPT_MAX = 1024
 
 
-class Links:
+class ShuffleLinks:
     """The links of one node. Safe to use from many threads. Its owner closes it after the
     transport, which ends the requests that its threads wait for."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._windows: dict[Address, FetchWindow] = {}
-        self._lanes = Lanes(
+        self._lanes = LaneExecutor(
             "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._in_flight_max
         )
 

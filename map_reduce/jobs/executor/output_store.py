@@ -22,7 +22,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.ring.placement import CHOICES
-from map_reduce.workers.protocol import Made
+from map_reduce.workers.interface import OutputData
 
 INLINE_RESULT_BYTES_MAX = 8 << 10
 """Larger outputs of reduce tasks are stored as blocks, because inline outputs go into the job's
@@ -61,7 +61,7 @@ class OutputStore:
         """Whether this node has the map output with this name."""
         return self._store.bytes_of(name) is not None or self._store.path_of(name) is not None
 
-    def put(self, order: StartAttempt, outcome: Outcome, output: Made) -> Steps[Outcome]:
+    def put(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[Outcome]:
         """Store an attempt's output. Returns the outcome with the name of the stored block."""
         if isinstance(order.work, ReduceWork) and isinstance(outcome, ReduceOutput):
             part = outcome.part
@@ -93,5 +93,5 @@ class OutputStore:
 
     def delete_job(self, job_id: str, *, blocks: bool) -> None:
         """Delete the blocks that only a running job needs. With ``blocks``, delete all of them."""
-        for prefix in [names.of_job(job_id)] if blocks else names.while_running(job_id):
+        for prefix in [names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id):
             self._store.delete_prefix(prefix)

@@ -13,9 +13,9 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.executor.state import Services
-from map_reduce.jobs.master.context import Self
-from map_reduce.jobs.steps import Crew, Driver, Steps, in_one
+from map_reduce.jobs.executor.state import ExecutorState
+from map_reduce.jobs.master.context import LocalPeer
+from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.messages import (
     Answer,
     AttemptId,
@@ -31,13 +31,13 @@ from map_reduce.messages import (
     StartAttempt,
 )
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.batching import AnswerHeard
+from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.effects import Ask
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-Inquire = Callable[[str], Steps[JobStatus | JobOver | None]]
+FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
 """Ask a job's watchers about it. Returns None if no node knows the job."""
 
 
@@ -45,7 +45,7 @@ class ReportPost(Protocol):
     """Sends reports in batches, as :class:`~map_reduce.transport.peers.Post` does."""
 
     def put(
-        self, peer: Address, key: Hashable, item: AttemptReport, heard: AnswerHeard
+        self, peer: Address, key: Hashable, item: AttemptReport, heard: AnswerCallback
     ) -> None: ...
 
     def has(self, peer: Address, key: Hashable) -> bool: ...
@@ -67,7 +67,7 @@ class MasterContact(NamedTuple):
     """
 
     post: ReportPost
-    find_master: Inquire
+    find_master: FindMaster
     is_over: Callable[[str], bool]
 
 
@@ -81,10 +81,10 @@ class MasterReporter:
 
     def __init__(
         self,
-        me: Self,
+        me: LocalPeer,
         driver: Driver,
         masters: MasterContact,
-        state: Services,
+        state: ExecutorState,
         lock: threading.Lock,
         end_job: Callable[[str], None],
     ) -> None:
@@ -139,7 +139,7 @@ class MasterReporter:
         elif isinstance(answer, JobOver):
             # In a thread, since there can be much to delete.
             ended = partial(self._end_job, attempt.job_id)
-            self._driver.start(Crew.KEEPERS, in_one(ended))
+            self._driver.start(ThreadGroup.STORERS, as_steps(ended))
         else:  # NoJob: the master was restarted or has been superseded
             log.info("%s could not be reported yet: %s", attempt, answer)
 

@@ -27,7 +27,7 @@ FILE_BYTES_MIN = 64 << 10
 """Smaller parts of a map output are cheaper to request together with others."""
 
 
-def sources_on_this_machine(
+def link_local_sources(
     peers: Peers, work: ReduceWork, numbers: Iterable[int], make_folder: Callable[[], Path]
 ) -> dict[int, LocalSource]:
     """Link those of the given sources that can be read in place.

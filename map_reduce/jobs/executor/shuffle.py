@@ -35,8 +35,8 @@ from map_reduce.errors import (
     Unreachable,
 )
 from map_reduce.jobs.executor.fetch_window import IN_FLIGHT_MAX, timeout_s
-from map_reduce.jobs.executor.links import Links
-from map_reduce.jobs.executor.same_machine import sources_on_this_machine
+from map_reduce.jobs.executor.links import ShuffleLinks
+from map_reduce.jobs.executor.same_machine import link_local_sources
 from map_reduce.jobs.executor.shuffle_plan import FetchPlan, FetchRequest
 from map_reduce.messages import AttemptId, NoBlock, Ranges, ReduceWork, Source, StartAttempt
 from map_reduce.messages.identifiers import Address
@@ -59,7 +59,7 @@ class _SilentSource(LostSource):
     """A map output cannot be fetched because its node has not answered for long."""
 
 
-class Shuffling:
+class ShuffleClient:
     """Fetches map outputs for the attempts of one node. Safe to use from many threads.
 
     Args:
@@ -72,7 +72,7 @@ class Shuffling:
         self,
         peers: Peers,
         store: BlockStore,
-        links: Links,
+        links: ShuffleLinks,
         wanted: Callable[[StartAttempt], bool],
         now_s: Callable[[], float],
     ) -> None:
@@ -113,7 +113,7 @@ class Shuffling:
                 local[number] = LocalSource(path, source.offset, source.length_bytes)
             else:
                 raise LostSource(source, _missing_block(source))
-        local |= sources_on_this_machine(self._peers, work, elsewhere, make_folder)
+        local |= link_local_sources(self._peers, work, elsewhere, make_folder)
         elsewhere = [number for number in elsewhere if number not in local]
         if small or elsewhere:
             path, at = make_folder() / SOURCES, 0

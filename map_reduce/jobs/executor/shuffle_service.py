@@ -15,7 +15,7 @@ from map_reduce.messages.identifiers import Address
 NOWHERE = FilePlace("", 0, 0, 0)
 
 
-def ranges_of(store: BlockStore, message: GetRanges) -> Message:
+def read_ranges(store: BlockStore, message: GetRanges) -> Message:
     """Answer a request for parts of map outputs on this node."""
     chunks = []
     for name, offset, length_bytes in message.rows:
@@ -29,14 +29,14 @@ def ranges_of(store: BlockStore, message: GetRanges) -> Message:
     return Ranges(b"".join(chunks))
 
 
-def answers_about_map_outputs(
+def shuffle_handlers(
     store: BlockStore, me: Address
 ) -> dict[type[Message], Callable[[Any], Message]]:
     """The handlers for requests from nodes that fetch map outputs from the node at ``me``."""
-    return {GetRanges: partial(ranges_of, store), GetFiles: partial(files_of, store, me)}
+    return {GetRanges: partial(read_ranges, store), GetFiles: partial(locate_files, store, me)}
 
 
-def files_of(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
+def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
     """Answer a request for the paths of map outputs. Nodes that are not on loopback get none."""
     if not me.is_loopback:
         return FilePlaces(())

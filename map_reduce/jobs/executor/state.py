@@ -91,7 +91,7 @@ class _RefusedJob(NamedTuple):
         return self.priority * (now_s - self.since_s)
 
 
-class Services:
+class ExecutorState:
     """The state of the jobs that this node works for. Attributes are for reading. Not thread-safe:
     its owner holds one lock around each call.
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 
 
-class WorkSoFar(NamedTuple):
+class WorkTotals(NamedTuple):
     """The totals at one moment.
 
     Attributes:
@@ -25,7 +25,7 @@ class WorkSoFar(NamedTuple):
     cpu_s: float
 
 
-class WorkDone:
+class WorkCounter:
     """Running totals of one node's work. Safe to use from many threads."""
 
     def __init__(self) -> None:
@@ -52,9 +52,9 @@ class WorkDone:
         with self._lock:
             self._jobs[phase] += 1
 
-    def so_far(self) -> WorkSoFar:
+    def totals(self) -> WorkTotals:
         with self._lock:
-            return WorkSoFar(
+            return WorkTotals(
                 dict(self._attempts),
                 dict(self._jobs),
                 self._read_bytes,

@@ -19,7 +19,7 @@ PAST_BYTES_MAX = 32 << 10
 """The limit for one job; longer entries are shortened."""
 
 
-def redacted(job: PastJob) -> PastJob:
+def redact_entry(job: PastJob) -> PastJob:
     """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
     replace = msgspec.structs.replace
     failure = job.failure
@@ -46,7 +46,7 @@ def without_secrets(job: PastJob) -> PastJob:
         return pickled if redact(text) == text else b""
 
     replace = msgspec.structs.replace
-    job = redacted(job)
+    job = redact_entry(job)
     failure = job.failure
     if failure is not None:
         failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
@@ -54,7 +54,7 @@ def without_secrets(job: PastJob) -> PastJob:
     return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
 
 
-def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
+def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
     """Build a job's entry from the end that its record contains."""
     tally = ending.tally
     return PastJob(
@@ -72,7 +72,7 @@ def past_job(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
     )
 
 
-def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
+def entry_from_record(job_id: str, value: bytes | None) -> PastJob | None:
     """Build a job's entry from its record's value. Returns None if the job has not ended.
 
     Raises:
@@ -82,10 +82,10 @@ def past_of_record(job_id: str, value: bytes | None) -> PastJob | None:
     ending = JobState.decode(lease.payload).ending
     if ending is None or not ending.ended_at_s:
         return None
-    return past_job(job_id, lease.epoch, ending)
+    return build_entry(job_id, lease.epoch, ending)
 
 
-def encoded(job: PastJob) -> bytes:
+def encode_entry(job: PastJob) -> bytes:
     """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
     line = msgspec.json.encode(job)
     while len(line) > PAST_BYTES_MAX:
@@ -94,7 +94,7 @@ def encoded(job: PastJob) -> bytes:
     return line
 
 
-def past_job_of(line: bytes) -> PastJob:
+def decode_entry(line: bytes) -> PastJob:
     """Decode a line of the history. Raises ProtocolError if it is damaged."""
     try:
         return json_decoder(PastJob).decode(line)

@@ -17,16 +17,16 @@ from map_reduce.messages import PAST_LINES_MAX, GetPastJobs, NewPastJobs, PastJo
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Ask, Procedure
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 NEWS_S, NEWS_SOON_S = 10.0, 0.5
 """The pauses between questions. The second applies while nodes have news or were never asked."""
 
 
-class Hearsay:
+class HistoryGossip:
     """Fetches other nodes' history, a step at a time. ``pause_s``: when to take the next step."""
 
     def __init__(

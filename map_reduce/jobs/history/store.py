@@ -30,7 +30,12 @@ from typing import TypeVar
 
 import msgspec
 
-from map_reduce.jobs.history.entries import PAST_BYTES_MAX, encoded, past_job_of, without_secrets
+from map_reduce.jobs.history.entries import (
+    PAST_BYTES_MAX,
+    decode_entry,
+    encode_entry,
+    without_secrets,
+)
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     GetPastJobs,
@@ -44,12 +49,12 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
-from map_reduce.transport.threads import has_started
-from map_reduce.util.lazy import Log
+from map_reduce.transport.threads import try_start_thread
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-NEW, BEFORE = "jobs.jsonl", "jobs-before.jsonl"
+CURRENT_FILE, PREVIOUS_FILE = "jobs.jsonl", "jobs-before.jsonl"
 
 
 FILE_BYTES_MAX = 32 << 20
@@ -139,7 +144,7 @@ class History:
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         self.jobs_max = jobs_max
-        self._new, self._before = folder / NEW, folder / BEFORE
+        self._new, self._before = folder / CURRENT_FILE, folder / PREVIOUS_FILE
         self._days_max = days_max
         self._later = later
         self._command = command
@@ -165,7 +170,7 @@ class History:
             return b""
         job = without_secrets(job)
         if not self._later:
-            line = encoded(job)
+            line = encode_entry(job)
             self.add([line])
             return line
         self._waiting.append(job)
@@ -173,7 +178,7 @@ class History:
             if self._writer is None and not self._closing.is_set():
                 name = "map-reduce-history"
                 writer = threading.Thread(target=self._write_later, name=name, daemon=True)
-                if not has_started(writer):
+                if not try_start_thread(writer):
                     self._write_waiting()
                     return b""
                 self._writer = writer
@@ -209,7 +214,7 @@ class History:
 
     def has(self, job: PastJob) -> bool:
         """Whether the history has this end of the job, by this master."""
-        stored = map(past_job_of, self.told(GetPastJobs((job.job_id,))).lines)
+        stored = map(decode_entry, self.get_lines(GetPastJobs((job.job_id,))).lines)
         return any(
             (other.epoch, other.ended_at_s) == (job.epoch, job.ended_at_s) for other in stored
         )
@@ -226,7 +231,7 @@ class History:
         if self._lock.acquire(timeout=WRITE_S_MAX):
             self._lock.release()
 
-    def listed(self, message: ListPastJobs) -> PastJobLines:
+    def list_jobs(self, message: ListPastJobs) -> PastJobLines:
         """A page of ended jobs, the latest first."""
         self._write_waiting()
         with self._lock, self._files() as files:
@@ -245,7 +250,7 @@ class History:
                     entries.append(entry)
             return PastJobLines(tuple(entries), False, len(self._order))
 
-    def told(self, message: GetPastJobs) -> PastJobs:
+    def get_lines(self, message: GetPastJobs) -> PastJobs:
         """The full lines of some jobs."""
         self._write_waiting()
         with self._lock, self._files() as files:
@@ -359,7 +364,7 @@ class History:
                 job = self._waiting.popleft()
             except IndexError:  # another thread was faster
                 break
-            lines.append(encoded(msgspec.structs.replace(job, command=self._command())))
+            lines.append(encode_entry(msgspec.structs.replace(job, command=self._command())))
         if lines:
             with self._lock:
                 self._append(lines)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.journal import Journal
-from map_reduce.jobs.scheduling.events import TakenOver, Written
-from map_reduce.jobs.steps import Steps, bits_of
+from map_reduce.jobs.scheduling.events import LedgerContents, TakenOver
+from map_reduce.jobs.steps import Steps, to_bitmap
 from map_reduce.messages import AdoptJob, JobAdopted, Message, OutputKey
 from map_reduce.messages.identifiers import Member
 from map_reduce.transport.effects import AskAll
@@ -14,7 +14,9 @@ ADOPTION_S = 0.5
 """How long a new master waits for the nodes' answers. Later answers are ignored."""
 
 
-def collect_holdings(context: Surroundings, journal: Journal, written: Written) -> Steps[TakenOver]:
+def collect_holdings(
+    context: MasterContext, journal: Journal, written: LedgerContents
+) -> Steps[TakenOver]:
     """Ask all nodes at once for their attempts and outputs. Returns the scheduler's first event."""
     nodes = context.nodes()
     outputs: dict[Member, list[OutputKey]] = {}
@@ -25,9 +27,9 @@ def collect_holdings(context: Surroundings, journal: Journal, written: Written) 
     # Outputs that are no longer needed, or that were on a lost node, can have been made again
     # without any node knowing of it.
     useful = [win for win in written.maps if win.node in listed]
-    maps = bits_of(win.task for win in useful if not win.first)
+    maps = to_bitmap(win.task for win in useful if not win.first)
     parts = tuple((win.task, win.first) for win in useful if win.first)
-    finals = bits_of(won.task for won in written.finals)
+    finals = to_bitmap(won.task for won in written.finals)
     master = context.me.member.address
     messages = {
         node.member: AdoptJob(

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
-class Changes:
+class ChangeListeners:
     """Listeners by name; :meth:`note` calls them. Safe to use from many threads."""
 
     def __init__(self) -> None:

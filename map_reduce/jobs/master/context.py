@@ -8,19 +8,19 @@ from typing import Protocol
 
 import msgspec
 
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.leases import Leases
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.steps import Crew, Driver, Steps, tell
+from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import EndJob, Order, PastJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
-from map_reduce.transport.batching import AnswerHeard
-from map_reduce.transport.threads import run_guarded
+from map_reduce.transport.batching import AnswerCallback
+from map_reduce.transport.threads import run_logging_errors
 
 
-class Self(Protocol):
+class LocalPeer(Protocol):
     """This node's identity and its current load. Its ``Peers`` implement this."""
 
     @property
@@ -32,9 +32,9 @@ class Self(Protocol):
 
 
 class OrderPost(Protocol):
-    """Sends orders in batches, as :class:`~map_reduce.transport.batching.Post` does."""
+    """Sends orders in batches, as :class:`~map_reduce.transport.batching.BatchSender` does."""
 
-    def put(self, peer: Address, key: Hashable, item: Order, heard: AnswerHeard) -> None: ...
+    def put(self, peer: Address, key: Hashable, item: Order, heard: AnswerCallback) -> None: ...
 
     def withdraw(self, peer: Address, key: Hashable) -> bool: ...
 
@@ -43,7 +43,7 @@ class OrderPost(Protocol):
     def close(self) -> None: ...
 
 
-class Surroundings(msgspec.Struct, frozen=True):
+class MasterContext(msgspec.Struct, frozen=True):
     """The settings and collaborators that the masters of one node share.
 
     Args:
@@ -66,36 +66,36 @@ class Surroundings(msgspec.Struct, frozen=True):
         has_free_slot: whether this node could begin a task now.
     """
 
-    me: Self
+    me: LocalPeer
     clock: Clock
     nodes: Callable[[], tuple[NodeSlots, ...]]
     alone: bool
     orders: OrderPost
     driver: Driver
     lease_s: float
-    leases: Leases
+    leases: LeasePolicy
     attempts_max: int
     task_timeout_s: float
     backups: bool
     node_silence_s_max: float
-    changes: Changes
+    changes: ChangeListeners
     scheduler: Callable[..., JobScheduler] = JobScheduler
     note_past: Callable[[PastJob], bytes] = lambda job: b""
     final_value: Callable[[str], bytes | None] = lambda job_id: None
     ended: Callable[[str], object] = lambda phase: None
     has_free_slot: Callable[[], bool] = lambda: False
 
-    def run(self, crew: Crew, steps: Steps[None]) -> None:
+    def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
         """Run these steps in threads of the group, or at once if the node is alone."""
         if self.alone:
-            run_guarded(partial(self.driver.finish, steps), "map-reduce")
+            run_logging_errors(partial(self.driver.finish, steps), "map-reduce")
         else:
             self.driver.start(crew, steps)
 
     def broadcast(self, message: EndJob) -> None:
         """Send a message to every node, once. A node that misses it learns of it when it asks."""
         for node in self.nodes():
-            self.driver.start(Crew.SENDERS, tell(node.member, message))
+            self.driver.start(ThreadGroup.SENDERS, send_end_job(node.member, message))
 
     def close(self) -> None:
         self.orders.close()

@@ -15,12 +15,12 @@ from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Member
 from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
-class Directory:
+class NodeDirectory:
     """The nodes of the ring, as last seen.
 
     Args:

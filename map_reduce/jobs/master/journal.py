@@ -22,30 +22,38 @@ import msgspec
 
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.effects import Commit
-from map_reduce.jobs.scheduling.events import Written
+from map_reduce.jobs.scheduling.events import LedgerContents
 from map_reduce.jobs.scheduling.stored import (
     PARTS_BYTES_MAX,
+    FailureHistory,
     FinalWin,
     JobEnd,
     JobState,
     MapWin,
     Shard,
-    Trouble,
     encode_parts,
-    labels,
     part_bytes,
+    shard_labels,
 )
-from map_reduce.jobs.steps import Steps, StoreBlock, TakeTurn
+from map_reduce.jobs.steps import AcquireLock, Steps, StoreBlock
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.lease import Lease, ValueChange, fenced, owned, resigned, sealed, taken_over
-from map_reduce.records.paxos import Settled
+from map_reduce.records.lease import (
+    Lease,
+    ValueChange,
+    fenced,
+    resign_lease,
+    seal_record,
+    take_over_lease,
+    write_as_owner,
+)
+from map_reduce.records.paxos import ChangeOutcome
 from map_reduce.records.record import Birth
-from map_reduce.records.steps import ChangeRecord, FindSilent
+from map_reduce.records.steps import ChangeRecord, FindSilentMembers
 from map_reduce.transport import Clock
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 T = TypeVar("T")
 
@@ -81,7 +89,7 @@ def with_journal_lock(
     """Decorate steps of a journal, so that one thread at a time runs them."""
 
     def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
-        yield TakeTurn(journal.lock)
+        yield AcquireLock(journal.lock)
         try:
             return (yield from method(journal, *args, **kwargs))
         finally:
@@ -131,7 +139,7 @@ class Journal:
             Unreachable: no majority of the record's members answers.
         """
         lease_s = self._lease_now_s()
-        lease = yield from self._change("", taken_over(seen_epoch, self._me, lease_s))
+        lease = yield from self._change("", take_over_lease(seen_epoch, self._me, lease_s))
         if (lease.epoch, lease.master) != (seen_epoch + 1, self._me):
             raise Fenced(self.job_id, lease)
         self.epoch, self.lease_s = lease.epoch, lease_s
@@ -142,29 +150,29 @@ class Journal:
         """Note that the job's tasks start. All shards that it can need will be created soon."""
         self.expects_work = True
         self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S
-        self._uncreated = list(reversed([*labels(splits, partitions, partitions)]))
+        self._uncreated = list(reversed([*shard_labels(splits, partitions, partitions)]))
 
     @with_journal_lock
-    def read_ledger(self, splits: int, partitions: int) -> Steps[Written]:
+    def read_ledger(self, splits: int, partitions: int) -> Steps[LedgerContents]:
         """Seal the shards, and return what earlier masters committed. Raises as :meth:`claim`."""
         cuts = self.state.cuts
         maps: list[MapWin] = []
         finals: list[FinalWin] = []
-        histories: list[Trouble] = []
-        for label in labels(splits, len(cuts or ()), partitions):
-            lease = yield from self._change(label, sealed(self.epoch, self._me))
+        histories: list[FailureHistory] = []
+        for label in shard_labels(splits, len(cuts or ()), partitions):
+            lease = yield from self._change(label, seal_record(self.epoch, self._me))
             self._check(lease)
             shard = Shard.decode(lease.payload)
             maps += shard.maps
             finals += shard.finals
             histories += shard.troubles
-        return Written(cuts, tuple(maps), tuple(finals), tuple(histories))
+        return LedgerContents(cuts, tuple(maps), tuple(finals), tuple(histories))
 
     @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:
         """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
         for label, shard in batch.shards:
-            change = owned(self.epoch, self._me, shard.encode())
+            change = write_as_owner(self.epoch, self._me, shard.encode())
             self._check((yield from self._change(label, change)))
         if batch.ending is None:
             yield from self._create_shards()
@@ -188,11 +196,11 @@ class Journal:
     @with_journal_lock
     def resign(self) -> Steps[None]:
         """Let another node take over at once."""
-        yield from self._change("", resigned(self.epoch, self._me), RESIGN_WITHIN_S)
+        yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_WITHIN_S)
 
     def find_silent_members(self) -> Steps[tuple[Address, ...]]:
         """Return the members of the job's record that do not answer now."""
-        addresses: tuple[Address, ...] = yield FindSilent(self._birth.record())
+        addresses: tuple[Address, ...] = yield FindSilentMembers(self._birth.record())
         return addresses
 
     def _create_shards(self) -> Steps[None]:
@@ -204,7 +212,7 @@ class Journal:
             return
         for label in self._uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
-                lease = yield from self._change(label, sealed(self.epoch, self._me))
+                lease = yield from self._change(label, seal_record(self.epoch, self._me))
             except ClusterError as error:
                 log.info(
                     "job %s: its record %s could not be written yet: %s", self.job_id, label, error
@@ -234,7 +242,7 @@ class Journal:
         return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
 
     def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
-        settled: Settled = yield ChangeRecord(self._birth.record(label), change, within_s)
+        settled: ChangeOutcome = yield ChangeRecord(self._birth.record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
         if not label:
             self.renewed_s = self.wrote_s

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 
 
-class Leases:
+class LeasePolicy:
     """Computes the length of a node's leases. Safe to use from many threads.
 
     Args:
@@ -35,7 +35,7 @@ class Leases:
         self._masters = 0
 
     @contextmanager
-    def one_more(self) -> Iterator[None]:
+    def counting_master(self) -> Iterator[None]:
         """Count one more master during the ``with`` block."""
         with self._lock:
             self._masters += 1

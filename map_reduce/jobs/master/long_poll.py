@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from map_reduce.jobs.master.changes import Changes
+from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Request
 
 HOLDS_MAX = 1000
@@ -39,7 +39,7 @@ def holds_max() -> int:
     return min(HOLDS_MAX, descriptors // DESCRIPTORS_PER_POLL)
 
 
-class Holds:
+class LongPolls:
     """The held requests of a node. Safe to use from many threads.
 
     Args:
@@ -49,7 +49,7 @@ class Holds:
 
     def __init__(
         self,
-        changes: Changes,
+        changes: ChangeListeners,
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
         *,
@@ -60,10 +60,10 @@ class Holds:
         self._has_verdict = has_verdict
         self._holds_max = holds_max
         self._lock = threading.Lock()
-        self._open: set[RequestHold] = set()
+        self._open: set[LongPoll] = set()
         self._closed = False
 
-    def to_hold(self, request: Request) -> RequestHold | None:
+    def to_hold(self, request: Request) -> LongPoll | None:
         """Hold a request if it can wait for news; see the port ``ToHold``."""
         body = request.body
         if isinstance(body, GetJob):
@@ -72,13 +72,13 @@ class Holds:
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
         return None
 
-    def _hold(self, name: str, hold_s: float, has_news: Callable[[], bool]) -> RequestHold | None:
+    def _hold(self, name: str, hold_s: float, has_news: Callable[[], bool]) -> LongPoll | None:
         if hold_s <= 0:
             return None
         with self._lock:
             if self._closed or len(self._open) >= self._holds_max:
                 return None
-            poll = RequestHold(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
+            poll = LongPoll(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
             self._open.add(poll)
         news = True
         try:
@@ -96,16 +96,16 @@ class Holds:
         for hold in holds:
             hold.note()
 
-    def _remove(self, hold: RequestHold) -> None:
+    def _remove(self, hold: LongPoll) -> None:
         with self._lock:
             self._open.discard(hold)
 
 
-class RequestHold:
+class LongPoll:
     """The ``Hold`` port: each change of ``name`` is news."""
 
     def __init__(
-        self, changes: Changes, name: str, hold_s: float, ended: Callable[[RequestHold], None]
+        self, changes: ChangeListeners, name: str, hold_s: float, ended: Callable[[LongPoll], None]
     ) -> None:
         self.hold_s = hold_s
         self._changes = changes

@@ -14,7 +14,7 @@ NO_PARTS = 1 << 40
 """Given as the first part to fetch, it asks for no part of the result."""
 
 
-def inquire(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
+def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
     """Ask for the latest master of a job. Returns None if no node knows the job."""
     latest: JobStatus | None = None
     question, kinds = GetJob(job_id, NO_PARTS), (JobStatus, Busy, NoJob)

@@ -35,14 +35,14 @@ from typing import TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
-from map_reduce.jobs.history.entries import past_job
+from map_reduce.jobs.history.entries import build_entry
 from map_reduce.jobs.master.adoption import collect_holdings
-from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.journal import Fenced, Journal
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
 from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.master.specification import read_specification
-from map_reduce.jobs.scheduling.effects import Commit, Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import (
     AttemptTaken,
     Cancel,
@@ -52,11 +52,11 @@ from map_reduce.jobs.scheduling.events import (
     TakenOver,
     Tick,
 )
-from map_reduce.jobs.scheduling.partitioning import check_cut
+from map_reduce.jobs.scheduling.partitioning import check_partition_count
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stored import JobEnd, parts_from
-from map_reduce.jobs.scheduling.task_report import tasks_of
-from map_reduce.jobs.steps import Crew, Steps
+from map_reduce.jobs.scheduling.task_report import describe_tasks
+from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.messages import (
     CUT_OFF,
     Answer,
@@ -85,9 +85,9 @@ from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.transport.effects import Sleep
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 T = TypeVar("T")
 
@@ -106,7 +106,7 @@ RETRY_S = 0.25
 """The pause between two tries to become master while the record's members can't be reached."""
 
 
-def job_of(report: AttemptReport | AttemptsRunning) -> str:
+def reported_job_id(report: AttemptReport | AttemptsRunning) -> str:
     """The id of the job that a node's report is about."""
     if isinstance(report, AttemptEnded | GivenBack):
         return report.attempt.job_id
@@ -137,7 +137,7 @@ class JobMaster:
 
     def __init__(
         self,
-        context: Surroundings,
+        context: MasterContext,
         job_id: str,
         spec: BlockRef,
         seen_epoch: int,
@@ -147,7 +147,7 @@ class JobMaster:
         self.spec_ref = spec
         self.ended_s: float | None = None
         self.result_ttl_s = 0.0  # 0: the node's setting
-        self._around = context
+        self._context = context
         self._seen_epoch = seen_epoch
         self._on_leave = on_leave
         self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
@@ -178,10 +178,10 @@ class JobMaster:
             log.error("job %s: %d events wait; one was dropped", self.job_id, EVENTS_MAX)
             return False
         if needs_thread:
-            self._around.run(Crew.EVENTS, self._work())
+            self._context.run(ThreadGroup.EVENTS, self._work())
         return True
 
-    def hear(self, report: AttemptReport | AttemptsRunning) -> Answer:
+    def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
         """Accept a node's report about its attempts."""
         if self.ended_s is not None:
             return JobOver(self.job_id)
@@ -205,8 +205,8 @@ class JobMaster:
         with self._lock:
             journal = self._journal
             alive_s = self._started_s if journal is None else journal.wrote_s
-            lease_s = self._around.leases.lease_s if journal is None else journal.lease_s
-            quiet_s = self._around.clock.now_s() - alive_s
+            lease_s = self._context.leases.lease_s if journal is None else journal.lease_s
+            quiet_s = self._context.clock.now_s() - alive_s
             alive = quiet_s < lease_s or self.ended_s is not None
             return self._seen_epoch + 1 if alive else CUT_OFF
 
@@ -239,7 +239,7 @@ class JobMaster:
                 parts_from(first_part, parts),
                 len(parts),
                 failure=None if ending is None else ending.failure,
-                master=self._around.me.member,
+                master=self._context.me.member,
                 epoch=0 if self._journal is None else self._journal.epoch,
                 waiting_for=self._waiting_for,
                 tally=self._tally() if with_details else Tally(),
@@ -251,7 +251,7 @@ class JobMaster:
         with self._lock:
             if self._scheduler is None:
                 return NoJob(self.job_id)
-            return tasks_of(self._scheduler, self._around.clock.now_s())
+            return describe_tasks(self._scheduler, self._context.clock.now_s())
 
     def line(self, counters: bool = True) -> JobLine:
         """Summarize the job for the node's list of jobs."""
@@ -283,7 +283,7 @@ class JobMaster:
             return self._ending.progress
         if self._scheduler is None:
             return Progress("waiting", elapsed_s=self._elapsed_s(self._seen_epoch > 0))
-        return self._scheduler.progress(self._around.clock.now_s())
+        return self._scheduler.progress(self._context.clock.now_s())
 
     def _elapsed_s(self, is_takeover: bool) -> float:
         """How long earlier masters have had the job, by the clocks of two machines."""
@@ -303,14 +303,14 @@ class JobMaster:
             log.error("job %s: its master did not end within %g s", self.job_id, END_S_MAX)
         if self.ended_s is None and self._journal is not None and self._scheduler is not None:
             try:
-                self._around.driver.finish(self._journal.resign())
+                self._context.driver.finish(self._journal.resign())
             except ClusterError as error:
                 log.info("job %s could not be handed over: %s", self.job_id, error)
 
     def begin(self) -> None:
         """Try to become the master. Called once."""
-        self._cleanup.enter_context(self._around.leases.one_more())
-        self._around.run(Crew.MASTERS, self._work())
+        self._cleanup.enter_context(self._context.leases.counting_master())
+        self._context.run(ThreadGroup.MASTERS, self._work())
 
     def _work(self) -> Steps[None]:
         """Handle events until none are left or the job has ended. Yield the thread to other jobs
@@ -326,7 +326,7 @@ class JobMaster:
                 continues = self._dispatch(event, is_last)
                 if continues and is_last:
                     self._thread_id = 0
-                    self._around.driver.start(Crew.EVENTS, self._work())
+                    self._context.driver.start(ThreadGroup.EVENTS, self._work())
                     return
             if continues:
                 return
@@ -361,7 +361,7 @@ class JobMaster:
 
     def _become_master(self) -> Steps[bool]:
         """Claim the job. Returns whether this is the master now and the job goes on."""
-        context = self._around
+        context = self._context
         spec = yield from read_specification(self.spec_ref)
         birth = Birth.decode(spec.birth, self.job_id)
         me = context.me.member
@@ -379,7 +379,7 @@ class JobMaster:
             yield from self._fail(f"its specification belongs to job {spec.job_id[:80]!r}")
             return False
         try:
-            check_cut(len(spec.splits), spec.partitions)
+            check_partition_count(len(spec.splits), spec.partitions)
         except ProtocolError as error:
             yield from self._fail(str(error))  # otherwise one node after another would try
             return False
@@ -435,16 +435,16 @@ class JobMaster:
         self._end()
 
     def _end(self) -> None:
-        self.ended_s = self._around.clock.now_s()
-        self._around.changes.note(self.job_id)
-        past = self._note_past()
+        self.ended_s = self._context.clock.now_s()
+        self._context.changes.note(self.job_id)
+        past = self._add_to_history()
         with self._lock:
             self._end_notice = EndJob(self.job_id, blocks=False, past=past)
             waits = self._ending is not None and self._ending.has_results_inline
         if not waits or self._closing.is_set():
-            self.tell_of_end()
+            self.announce_end()
 
-    def tell_of_end(self) -> None:
+    def announce_end(self) -> None:
         """Announce the job's end to all nodes, unless that was done already.
 
         If the results come with the job's end, this waits for a moment: usually the client releases
@@ -452,7 +452,7 @@ class JobMaster:
         memory to fetch, so the job's worker processes should not stay meanwhile.
         """
         if (message := self.take_end_notice()) is not None:
-            self._around.broadcast(message)
+            self._context.broadcast(message)
 
     def take_end_notice(self) -> EndJob | None:
         """Return the message about the end if it was not sent yet. The caller sends it."""
@@ -460,13 +460,15 @@ class JobMaster:
             message, self._end_notice = self._end_notice, None
         return message
 
-    def _note_past(self) -> bytes:
+    def _add_to_history(self) -> bytes:
         """Add the job to the history, as its record describes it to all nodes."""
         journal = self._journal
         if journal is None or journal.state.ending is None:
             return b""
-        self._around.ended(journal.state.ending.progress.phase)
-        return self._around.note_past(past_job(self.job_id, journal.epoch, journal.state.ending))
+        self._context.ended(journal.state.ending.progress.phase)
+        return self._context.note_past(
+            build_entry(self.job_id, journal.epoch, journal.state.ending)
+        )
 
     def _with_retries(self, call: Callable[[], Steps[T]]) -> Steps[T | None]:
         """Retry the steps until the records' members can be reached; None if this node closes."""
@@ -519,7 +521,7 @@ class JobMaster:
             assert journal is not None
             if isinstance(event, AttemptTaken) and not journal.expects_work:
                 journal.expect_tasks(len(scheduler.spec.splits), scheduler.spec.partitions)
-            effects = scheduler.handle(event, self._around.clock.now_s())
+            effects = scheduler.handle(event, self._context.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
                     self._ending = effect.ending
@@ -529,7 +531,7 @@ class JobMaster:
         for effect in effects:
             self._execute(effect)
 
-    def _execute(self, effect: Effect) -> None:
+    def _execute(self, effect: SchedulerEffect) -> None:
         assert self._orders is not None
         if isinstance(effect, Start):
             self._orders.start(effect)
@@ -552,12 +554,12 @@ class JobMaster:
             journal = self._journal
             assert journal is not None
             renew_s = journal.lease_s / RENEWALS_PER_LEASE
-            due = self._around.clock.now_s() - journal.renewed_s >= renew_s
+            due = self._context.clock.now_s() - journal.renewed_s >= renew_s
             if self._writing or not (due or self._pending_batch):
                 return
             self._writing = True
             batch = None if due else self._pending_batch
-        self._around.run(Crew.WRITERS, self._write(journal, batch))
+        self._context.run(ThreadGroup.WRITERS, self._write(journal, batch))
 
     def _write(self, journal: Journal, batch: Commit | None) -> Steps[None]:
         try:
@@ -591,7 +593,7 @@ class JobMaster:
             yield from self._put_and_work(Committed(batch.number))
 
 
-def _describe(item: Event | Effect) -> str:
+def _describe(item: Event | SchedulerEffect) -> str:
     """Describe an event or effect for the log, without any of the user's data."""
     details = [getattr(item, name, "") for name in ("number", "attempt", "node", "reason")]
     if isinstance(item, AttemptEnded):

@@ -21,9 +21,9 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 class Orders:

@@ -9,11 +9,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 
-from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.master import JobMaster
-from map_reduce.jobs.master.watcher import Specifications, Watcher
+from map_reduce.jobs.master.watcher import SpecificationStore, Watcher
 from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
-from map_reduce.jobs.steps import Crew, Steps
+from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.messages import (
     OVER,
     BlockRef,
@@ -30,9 +30,9 @@ from map_reduce.messages import (
     WatchJobs,
 )
 from map_reduce.records.lease import Lease
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 COUNTING_JOBS_MAX = 100
 """Only the latest jobs show their counters in the list, which limits the size of the reply."""
@@ -46,7 +46,7 @@ CANCELLED = "the job was cancelled"
 RELEASED = "the job was released before its end"
 
 
-class Masters:
+class MasterRegistry:
     """Holds the masters of the jobs that this node runs.
 
     Args:
@@ -54,9 +54,9 @@ class Masters:
     """
 
     def __init__(
-        self, context: Surroundings, store: Specifications, *, result_ttl_s: float
+        self, context: MasterContext, store: SpecificationStore, *, result_ttl_s: float
     ) -> None:
-        self._around = context
+        self._context = context
         self._result_ttl_s = result_ttl_s
         self._lock = threading.Lock()
         self._jobs: dict[str, JobMaster] = {}
@@ -82,7 +82,7 @@ class Masters:
         with self._lock:
             if job_id in self._jobs or self._closed:
                 return
-            job = JobMaster(self._around, job_id, spec, seen_epoch, self._on_master_left)
+            job = JobMaster(self._context, job_id, spec, seen_epoch, self._on_master_left)
             self._jobs[job_id] = job
         job.begin()
 
@@ -94,7 +94,7 @@ class Masters:
         if lease is not None and job.was_master:
             note = f"was master in epoch {lease.epoch - 1}; {lease.master} has taken over"
         self.watcher.left(job.job_id, lease, note)
-        self._around.changes.note(job.job_id)
+        self._context.changes.note(job.job_id)
 
     def of(self, job_id: str) -> JobMaster | Watcher:
         """Return the handler of requests about a job: its master here, or the watcher."""
@@ -143,11 +143,11 @@ class Masters:
             self._drop(job)
             if (message := job.take_end_notice()) is not None:
                 past = message.past
-        self._around.broadcast(EndJob(job_id, blocks=True, past=past))
+        self._context.broadcast(EndJob(job_id, blocks=True, past=past))
 
     def _drop(self, job: JobMaster) -> None:
         job.drop()
-        self._around.changes.note(job.job_id)
+        self._context.changes.note(job.job_id)
 
     def watched(self, message: WatchJobs) -> Message:
         """Answer a watcher with this node's epoch for each of its jobs."""
@@ -184,7 +184,7 @@ class Masters:
                 job = self._jobs.pop(job_id, None)
             if job is not None:
                 self._drop(job)
-                job.tell_of_end()
+                job.announce_end()
 
     @property
     def tick_s(self) -> float:
@@ -201,7 +201,7 @@ class Masters:
             if self._is_ticking or not jobs:
                 return
             self._is_ticking = True
-        self._around.run(Crew.EVENTS, self._tick_all(jobs))
+        self._context.run(ThreadGroup.EVENTS, self._tick_all(jobs))
 
     def _tick_all(self, jobs: Iterable[JobMaster]) -> Steps[None]:
         try:
@@ -210,12 +210,12 @@ class Masters:
         finally:
             self._is_ticking = False
 
-    def tell_of_ends(self) -> None:
+    def announce_ends(self) -> None:
         """Announce the jobs that have ended since the last call and are still kept."""
         with self._lock:
             ended = [job for job in self._jobs.values() if job.ended_s is not None]
         for job in ended:
-            job.tell_of_end()
+            job.announce_end()
 
     def forget_expired(self) -> None:
         """Release jobs whose results were not fetched in time, and those that clients released.
@@ -223,7 +223,7 @@ class Masters:
         A released job whose end cannot be written, since its record has lost its majority, is
         forgotten too.
         """
-        now_s = self._around.clock.now_s()
+        now_s = self._context.clock.now_s()
         with self._lock:
             jobs = list(self._jobs.values())
             released = set(self._released)
@@ -243,5 +243,5 @@ class Masters:
             jobs = list(self._jobs.values())
         for job in jobs:
             job.close()
-            job.tell_of_end()
-        self._around.close()
+            job.announce_end()
+        self._context.close()

@@ -20,10 +20,10 @@ def read_specification(ref: BlockRef) -> Steps[JobSpec]:
             f"a job's specification has {ref.size_bytes} bytes, more than the {SPEC_BYTES_MAX} "
             "that a node reads into its memory"
         )
-    return specification_in((yield FetchBlock(ref)))
+    return decode_specification((yield FetchBlock(ref)))
 
 
-def specification_in(data: bytes) -> JobSpec:
+def decode_specification(data: bytes) -> JobSpec:
     """Raises ProtocolError if ``data`` is no specification."""
     try:
         return msgpack_decoder(JobSpec).decode(data)

@@ -20,14 +20,14 @@ from typing import Protocol
 import msgspec
 
 from map_reduce.errors import ClusterError, MapReduceError, NotListening
-from map_reduce.jobs.history.entries import past_of_record
-from map_reduce.jobs.master.context import Surroundings
+from map_reduce.jobs.history.entries import entry_from_record
+from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.jobs.master.journal import WITHIN_S
-from map_reduce.jobs.master.master import job_of
+from map_reduce.jobs.master.master import reported_job_id
 from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
-from map_reduce.jobs.steps import Crew, FetchBlock, Steps, tell
+from map_reduce.jobs.steps import FetchBlock, Steps, ThreadGroup, send_end_job
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
@@ -51,13 +51,13 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
 from map_reduce.messages.records import RecordState
-from map_reduce.records.lease import Lease, remarked
+from map_reduce.records.lease import Lease, change_payload
 from map_reduce.records.record import Birth, Record
-from map_reduce.records.steps import ChangeRecord, FindSilent, ReadRecord
+from map_reduce.records.steps import ChangeRecord, FindSilentMembers, ReadRecord
 from map_reduce.transport.effects import Ask
-from map_reduce.util.lazy import Log
+from map_reduce.util.lazy import LazyLogger
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 
 ENDINGS_KEPT_MAX = 64
@@ -88,7 +88,7 @@ TakeOver = Callable[[str, BlockRef, int], None]
 """Become the master of a job, after the master of the given epoch."""
 
 
-class Specifications(Protocol):
+class SpecificationStore(Protocol):
     """The part of the node's ``BlockStore`` that a watcher needs."""
 
     def refs(self) -> tuple[BlockRef, ...]: ...
@@ -127,14 +127,14 @@ class Watcher:
 
     def __init__(
         self,
-        context: Surroundings,
-        store: Specifications,
+        context: MasterContext,
+        store: SpecificationStore,
         *,
         result_ttl_s: float,
         is_mine: Callable[[str], bool],
         take_over: TakeOver,
     ) -> None:
-        self._around = context
+        self._context = context
         self._store = store
         self._result_ttl_s = result_ttl_s
         self._is_mine = is_mine
@@ -156,7 +156,7 @@ class Watcher:
         with self._lock:
             job = self._jobs.get(job_id)
             if job is not None and job.ended_s is None:
-                job.ended_s = self._around.clock.now_s()
+                job.ended_s = self._context.clock.now_s()
             if blocks:
                 self._jobs.pop(job_id, None)
                 self._endings.pop(job_id, None)
@@ -167,7 +167,7 @@ class Watcher:
             job = self._jobs.get(job_id)
             if job is not None and lease is not None:
                 job.note = note
-                job.watch.note_other_master(lease, self._around.clock.now_s())
+                job.watch.note_other_master(lease, self._context.clock.now_s())
 
     def status(self, message: GetJob) -> Message:
         """The status of a job whose master is another node, as far as it is known here."""
@@ -202,9 +202,9 @@ class Watcher:
         """Refuse: only a job's master knows its tasks."""
         return NoJob(message.job_id)
 
-    def hear(self, report: AttemptReport | AttemptsRunning) -> Answer:
+    def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
         """Answer a report to a master that is not here."""
-        job_id = job_of(report)
+        job_id = reported_job_id(report)
         return JobOver(job_id) if self.has_ended(job_id) else NoJob(job_id)
 
     def cancel(self, job_id: str, reason: str, *, release: bool = False) -> bool:
@@ -255,7 +255,7 @@ class Watcher:
     def step(self) -> None:
         """Run one round: check masters and ended jobs. Called by one thread."""
         self._apply_block_changes()
-        now_s = self._around.clock.now_s()
+        now_s = self._context.clock.now_s()
         by_master: dict[Member, list[str]] = {}
         with self._lock:
             for job_id, job in list(self._jobs.items()):
@@ -277,13 +277,13 @@ class Watcher:
         for master, job_ids in by_master.items():
             for start in range(0, len(job_ids), JOBS_PER_REQUEST_MAX):
                 batch = job_ids[start : start + JOBS_PER_REQUEST_MAX]
-                self._around.driver.start(Crew.SENDERS, self._poll_master(master, batch))
+                self._context.driver.start(ThreadGroup.SENDERS, self._poll_master(master, batch))
 
     def _check_master(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         if job.watch.has_live_master:
             return  # no look at the ring: there can be thousands of jobs
         rank = self._rank(job_id, job.watch.lease.master)
-        step = job.watch.step(now_s, rank, self._around.me.allowance_s)
+        step = job.watch.step(now_s, rank, self._context.me.allowance_s)
         if step is WatchStep.READ:
             self._start(job_id, job, self._read_record)
         elif step is WatchStep.TAKE:
@@ -306,16 +306,16 @@ class Watcher:
             )
 
     def _delete(self, job_id: str, job: _WatchedJob) -> None:
-        self._around.broadcast(EndJob(job_id, blocks=True))
+        self._context.broadcast(EndJob(job_id, blocks=True))
         job.release = False
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
         """How many known nodes come before this one, starting at the job's place on the ring."""
-        place, me = identifier_of(job_id), self._around.me.member
+        place, me = identifier_of(job_id), self._context.me.member
         mine = distance(place, me.identifier)
         return sum(
             distance(place, node.member.identifier) < mine
-            for node in self._around.nodes()
+            for node in self._context.nodes()
             if node.member not in (me, silent)
         )
 
@@ -330,14 +330,14 @@ class Watcher:
                 if ref is None:
                     self._jobs.pop(job_id, None)
                 elif job_id not in self._jobs:
-                    watch = JobWatch(self._around.lease_s, self._around.clock.now_s())
+                    watch = JobWatch(self._context.lease_s, self._context.clock.now_s())
                     self._jobs[job_id] = _WatchedJob(ref, watch)
 
     def _start(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> None:
         """Start slow work for a job, unless some is under way. Call with the lock held."""
         if not job.busy:
             job.busy = True
-            self._around.driver.start(Crew.WRITERS, self._work(job_id, job, call))
+            self._context.driver.start(ThreadGroup.WRITERS, self._work(job_id, job, call))
 
     def _work(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> Steps[None]:
         failed = False
@@ -350,7 +350,7 @@ class Watcher:
             failed = True
             silent: tuple[Address, ...] = ()
             if job.birth is not None:
-                silent = yield FindSilent(job.birth.record())
+                silent = yield FindSilentMembers(job.birth.record())
             with self._lock:
                 job.waiting_for = silent
         finally:
@@ -372,16 +372,16 @@ class Watcher:
         state = yield from self._read_state(birth.record())
         lease = Lease.decode(state.value)
         if state.deleted:
-            yield from tell(self._around.me.member, EndJob(job_id, blocks=True))
+            yield from send_end_job(self._context.me.member, EndJob(job_id, blocks=True))
             return
-        past = past_of_record(job_id, state.value)
+        past = entry_from_record(job_id, state.value)
         if past is not None:
-            self._around.note_past(past)  # its master may have died before it notified any node
+            self._context.note_past(past)  # its master may have died before it notified any node
         job_state = JobState.decode(lease.payload)
         ending = (
             None if job_state.ending is None else (yield from self._load_parts(job_state.ending))
         )
-        now_s = self._around.clock.now_s()
+        now_s = self._context.clock.now_s()
         with self._lock:
             job.waiting_for = ()
             job.watch.note_record(lease, state.version, now_s)
@@ -398,10 +398,10 @@ class Watcher:
         try:
             state: RecordState = yield ReadRecord(record, WITHIN_S)
         except ClusterError:
-            value = self._around.final_value(record.name)
+            value = self._context.final_value(record.name)
             if value is None:
                 raise
-            return msgspec.structs.replace(record.at_birth, value=value, version=1)
+            return msgspec.structs.replace(record.initial_state, value=value, version=1)
         return state
 
     def _load_parts(self, ending: JobEnd) -> Steps[JobEnd]:
@@ -420,7 +420,7 @@ class Watcher:
                 return None
             return msgspec.structs.replace(state, cancel=reason).encode()
 
-        yield ChangeRecord(birth.record(), remarked(payload), WITHIN_S)
+        yield ChangeRecord(birth.record(), change_payload(payload), WITHIN_S)
         with self._lock:
             job.cancel = ""
 
@@ -434,7 +434,7 @@ class Watcher:
             epochs = [0] * len(job_ids)  # its process has ended, so it is master of nothing
         except ClusterError:
             epochs = [None] * len(job_ids)
-        now_s = self._around.clock.now_s()
+        now_s = self._context.clock.now_s()
         with self._lock:
             for job_id, epoch in zip(job_ids, epochs, strict=False):
                 job = self._jobs.get(job_id)

@@ -26,13 +26,13 @@ from collections.abc import Iterable
 from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.stored import (
+    FAILURE_HISTORIES_BYTES_MAX,
     FINALS_PER_SHARD,
-    TROUBLES_BYTES_MAX,
+    FailureHistory,
     FinalWin,
     JobEnd,
     MapWin,
     Shard,
-    Trouble,
     final_shard,
     map_shard,
     maps_per_shard,
@@ -46,7 +46,7 @@ GATHERED_MAX = 64
 """A batch is also due when it has this many results."""
 
 
-class Commits:
+class CommitBatcher:
     """Collects the next batch while the previous one is being written."""
 
     def __init__(self) -> None:
@@ -123,13 +123,20 @@ class Commits:
         finals = [task.index for task in changed if not isinstance(task, MapTask)]
         for number in dict.fromkeys(index // size for index in maps):
             mapping = [*ledger.map_tasks(number * size, (number + 1) * size)]
-            shard = Shard(maps=tuple(map_wins(ledger, mapping)), troubles=troubles(mapping))
+            shard = Shard(
+                maps=tuple(map_wins(ledger, mapping)), troubles=collect_failure_histories(mapping)
+            )
             shards.append((map_shard(number), shard))
         for number in dict.fromkeys(index // FINALS_PER_SHARD for index in finals):
             start = number * FINALS_PER_SHARD
             reducing = ledger.finals[start : start + FINALS_PER_SHARD]
             wins = tuple(final_wins(ledger, reducing))
-            shards.append((final_shard(number), Shard(finals=wins, troubles=troubles(reducing))))
+            shards.append(
+                (
+                    final_shard(number),
+                    Shard(finals=wins, troubles=collect_failure_histories(reducing)),
+                )
+            )
         self.in_flight = Commit(
             number=self._number,
             shards=tuple(shards),
@@ -183,13 +190,13 @@ def final_wins(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
     ]
 
 
-def troubles(tasks: Iterable[Task]) -> tuple[Trouble, ...]:
+def collect_failure_histories(tasks: Iterable[Task]) -> tuple[FailureHistory, ...]:
     """Return the failure histories of these tasks, as many as fit into a shard."""
-    histories, room = [], TROUBLES_BYTES_MAX
+    histories, room = [], FAILURE_HISTORIES_BYTES_MAX
     for task in tasks:
         if task.endings or task.known_bad:
             index, first = task.place
-            history = Trouble(task.phase, index, task.endings, task.known_bad, first)
+            history = FailureHistory(task.phase, index, task.endings, task.known_bad, first)
             room -= history.size_bytes
             if room < 0:
                 break

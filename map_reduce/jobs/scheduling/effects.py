@@ -54,4 +54,4 @@ class Finish(msgspec.Struct, frozen=True):
     ending: JobEnd
 
 
-Effect = Start | Stop | Commit | Finish
+SchedulerEffect = Start | Stop | Commit | Finish

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.jobs.scheduling.stored import FinalWin, MapWin, Trouble
+from map_reduce.jobs.scheduling.stored import FailureHistory, FinalWin, MapWin
 from map_reduce.messages import AttemptId, AttemptReport, AttemptsRunning, JobAdopted
 from map_reduce.messages.identifiers import Member
 
@@ -29,13 +29,13 @@ class NodesKnown(msgspec.Struct, frozen=True):
     nodes: tuple[NodeSlots, ...]
 
 
-class Written(NamedTuple):
+class LedgerContents(NamedTuple):
     """The contents of a job's ledger."""
 
     cuts: tuple[int, ...] | None
     maps: tuple[MapWin, ...]
     finals: tuple[FinalWin, ...]
-    failure_histories: tuple[Trouble, ...] = ()
+    failure_histories: tuple[FailureHistory, ...] = ()
 
 
 class TakenOver(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class TakenOver(msgspec.Struct, frozen=True):
     the nodes, and the usable nodes."""
 
     nodes: tuple[NodeSlots, ...]
-    written: Written
+    written: LedgerContents
     holdings: Mapping[Member, JobAdopted]
 
 

@@ -43,9 +43,9 @@ from map_reduce.messages import (
     Split,
     WholeWork,
     Work,
-    path_of,
-    records_of,
-    size_bytes_of,
+    count_split_records,
+    get_split_bytes,
+    get_split_path,
 )
 from map_reduce.messages.identifiers import Member
 
@@ -85,9 +85,9 @@ class Ledger:
         self.maps = [
             MapTask(
                 index,
-                size_bytes=size_bytes_of(split),
-                records=records_of(split),
-                readers_only=bool(path_of(split)),
+                size_bytes=get_split_bytes(split),
+                records=count_split_records(split),
+                readers_only=bool(get_split_path(split)),
             )
             for index, split in enumerate(splits)
         ]

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from map_reduce.jobs.scheduling.commits import Commits
+from map_reduce.jobs.scheduling.commits import CommitBatcher
 from map_reduce.jobs.scheduling.job_failures import lost_too_often
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.placement import NodeTable
+from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState, Task
 from map_reduce.messages import Failure, Source
 from map_reduce.messages.identifiers import Address
@@ -23,7 +23,7 @@ FETCHES_FAILED_MAX = 3
 """After this many failed fetches from one node, all of its outputs are given up."""
 
 
-class Losses:
+class LossTracker:
     """Notes the losses of one job. The scheduler decides what follows for the tasks.
 
     Args:
@@ -33,9 +33,9 @@ class Losses:
     def __init__(
         self,
         ledger: Ledger,
-        nodes: Nodes,
-        commits: Commits,
-        progress: ProgressCount,
+        nodes: NodeTable,
+        commits: CommitBatcher,
+        progress: ProgressCounter,
         losses_max: int,
     ) -> None:
         self._ledger = ledger

@@ -67,7 +67,7 @@ def partitions_for(splits: int, slots: int, input_bytes: int) -> int:
     return max(1, min(wanted, PARTITIONS_MAX, CELLS_MAX // splits))
 
 
-def check_cut(splits: int, partitions: int) -> None:
+def check_partition_count(splits: int, partitions: int) -> None:
     """Raise ProtocolError if the scheduler would need too much memory for this many partitions."""
     if not (1 <= partitions <= PARTITIONS_MAX and splits * partitions <= max(CELLS_MAX, splits)):
         raise ProtocolError(f"no job has {partitions} partitions for each of {splits} splits")

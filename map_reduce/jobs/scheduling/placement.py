@@ -1,6 +1,6 @@
 """Keeps the nodes that a job can use, sorted by whether they have room.
 
-Each node is in at most one of these groups. :meth:`Nodes.place` moves it when its state
+Each node is in at most one of these groups. :meth:`NodeTable.place` moves it when its state
 changes, so finding room never requires a look at all nodes:
 
     free      fewer attempts in flight than slots
@@ -37,7 +37,7 @@ _NOWHERE, _FREE, _SPARE, _RESTING = -1, 0, 2, 4
 """The groups. One is added to the number of a group of readers."""
 
 
-class Nodes:
+class NodeTable:
     """All nodes, grouped by room: a free slot, a place in the queue, or neither.
 
     Args:

@@ -11,7 +11,7 @@ from map_reduce.jobs.scheduling.states import JobPhase
 from map_reduce.messages import Counts, Progress
 
 
-class ProgressCount:
+class ProgressCounter:
     """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight."""
 
     def __init__(self, input_bytes_total: int, started_s: float) -> None:

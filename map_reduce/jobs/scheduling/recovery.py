@@ -19,9 +19,9 @@ from itertools import zip_longest
 
 from map_reduce.jobs.scheduling.events import TakenOver
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.progress import ProgressCount
-from map_reduce.jobs.scheduling.running import Flights
+from map_reduce.jobs.scheduling.placement import NodeTable
+from map_reduce.jobs.scheduling.progress import ProgressCounter
+from map_reduce.jobs.scheduling.running import RunningAttempts
 from map_reduce.jobs.scheduling.states import TaskStep
 from map_reduce.jobs.scheduling.tasks import MapTask, NodeState, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapOutput, ReduceOutput
@@ -29,7 +29,7 @@ from map_reduce.messages.identifiers import Member
 
 
 def restore(
-    ledger: Ledger, nodes: Nodes, progress: ProgressCount, spec: JobSpec, event: TakenOver
+    ledger: Ledger, nodes: NodeTable, progress: ProgressCounter, spec: JobSpec, event: TakenOver
 ) -> None:
     """Fill an empty ledger. ``nodes`` are those that the event lists."""
     written = event.written
@@ -59,7 +59,7 @@ def restore(
             progress.add(ledger.counts_of(committed))
 
 
-def _find_outputs(ledger: Ledger, nodes: Nodes, event: TakenOver) -> None:
+def _find_outputs(ledger: Ledger, nodes: NodeTable, event: TakenOver) -> None:
     lost = {
         (at, key.task, key.first) for at, holding in event.holdings.items() for key in holding.lost
     }
@@ -75,7 +75,7 @@ def _find_outputs(ledger: Ledger, nodes: Nodes, event: TakenOver) -> None:
 
 
 def adopt(
-    ledger: Ledger, nodes: Nodes, running: Flights, event: TakenOver, now_s: float
+    ledger: Ledger, nodes: NodeTable, running: RunningAttempts, event: TakenOver, now_s: float
 ) -> Iterator[tuple[AttemptId, Member]]:
     """Put the nodes' running attempts in flight. Yields those that are no longer needed."""
     for id_, end, member in sorted(_running_attempts(event), key=_length):

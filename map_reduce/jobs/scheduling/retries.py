@@ -35,7 +35,7 @@ from map_reduce.jobs.scheduling.job_failures import (
     with_unfit_nodes,
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.stored import Ending
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
@@ -46,14 +46,16 @@ KNOWN_BAD_MAX = 100
 """How many input records of one task can end attempts. Each costs an attempt."""
 
 
-class Blame:
+class RetryPolicy:
     """Decides for one job whether to retry a task, leave out a record, or fail.
 
     Args:
         attempts_max: how many attempts at a task can fail through their own fault.
     """
 
-    def __init__(self, rules: TaskRules, attempts_max: int, ledger: Ledger, nodes: Nodes) -> None:
+    def __init__(
+        self, rules: TaskRules, attempts_max: int, ledger: Ledger, nodes: NodeTable
+    ) -> None:
         self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
@@ -77,7 +79,7 @@ class Blame:
                 return None
         if self._rules.skips and suspect is not None and should_skip(task, suspect):
             return self._skip_record(task, suspect)
-        if repeats(task, failed):
+        if is_repeated_failure(task, failed):
             return with_unfit_nodes(task, repeated(task, failed.failure))
         task.endings = (*task.own_endings, Ending(attempt.id, node, failed.failure.kind, suspect))
         task.avoid |= {node}
@@ -169,7 +171,7 @@ def should_skip(task: Task, suspect: Suspect) -> bool:
     return suspect.sure or any(_same(suspect, ending.suspect) for ending in task.endings)
 
 
-def repeats(task: Task, failed: Failed) -> bool:
+def is_repeated_failure(task: Task, failed: Failed) -> bool:
     """Whether this failure has happened before, so that a third attempt is hopeless."""
     if failed.failure.kind == TaskTimeoutError.__name__:
         return any(ending.kind == failed.failure.kind for ending in task.own_endings)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.placement import NodeTable
+from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.states import TaskStep
 from map_reduce.jobs.scheduling.tasks import REST_S_MAX, Attempt, NodeState, ReduceTask, Task
 from map_reduce.messages import AttemptId, Counts, Running
@@ -15,10 +15,10 @@ TAKEN_S = 1.0
 """How long to assume that other jobs have all slots of a node that said so."""
 
 
-class Flights:
+class RunningAttempts:
     """Keeps each attempt in three places: here, at its task and at its node."""
 
-    def __init__(self, nodes: Nodes, progress: ProgressCount) -> None:
+    def __init__(self, nodes: NodeTable, progress: ProgressCounter) -> None:
         self.attempts: dict[AttemptId, Attempt] = {}
         self._nodes = nodes
         self._progress = progress

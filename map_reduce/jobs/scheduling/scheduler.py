@@ -70,8 +70,8 @@ import zlib
 from collections.abc import Iterable, Sequence
 
 from map_reduce.jobs.scheduling import job_failures
-from map_reduce.jobs.scheduling.commits import Commits
-from map_reduce.jobs.scheduling.effects import Effect, Finish, Start, Stop
+from map_reduce.jobs.scheduling.commits import CommitBatcher
+from map_reduce.jobs.scheduling.effects import Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
@@ -83,27 +83,27 @@ from map_reduce.jobs.scheduling.events import (
     Tick,
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.losses import Losses
+from map_reduce.jobs.scheduling.losses import LossTracker
 from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
-from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.progress import ProgressCount
+from map_reduce.jobs.scheduling.placement import NodeTable
+from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.recovery import adopt, restore
-from map_reduce.jobs.scheduling.retries import Blame
-from map_reduce.jobs.scheduling.running import Flights
-from map_reduce.jobs.scheduling.speculation import Backups, Idle
-from map_reduce.jobs.scheduling.stall_timeout import Patience
+from map_reduce.jobs.scheduling.retries import RetryPolicy
+from map_reduce.jobs.scheduling.running import RunningAttempts
+from map_reduce.jobs.scheduling.speculation import BackupPolicy, IdleNodes
+from map_reduce.jobs.scheduling.stall_timeout import StallTimeout
 from map_reduce.jobs.scheduling.states import (
     JOB_TRANSITIONS,
     LAST_STEP,
     JobPhase,
     JobStep,
     TaskStep,
-    after,
+    next_state,
 )
-from map_reduce.jobs.scheduling.stats import InputFigures, figures_of
+from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
 from map_reduce.jobs.scheduling.stored import JobEnd
-from map_reduce.jobs.scheduling.task_queue import Pending, given
-from map_reduce.jobs.scheduling.task_sizer import Grain
+from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
+from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.jobs.scheduling.tasks import (
     Attempt,
     FinalTask,
@@ -113,7 +113,7 @@ from map_reduce.jobs.scheduling.tasks import (
     Task,
     still_pending,
 )
-from map_reduce.jobs.scheduling.timeline import TimelineKeeper
+from map_reduce.jobs.scheduling.timeline import TimelineRecorder
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -136,7 +136,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX, TASK_UNLISTED_S
 from map_reduce.messages.work import HEAVY_S
 
-NO_TASKS = Pending()
+NO_TASKS = TaskQueue()
 
 
 class JobScheduler:
@@ -188,29 +188,31 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger()
-        self.nodes = Nodes(spec.readers, zlib.crc32(spec.job_id.encode()), near)
-        self.retry_policy = Blame(spec.rules, attempts_max, self.ledger, self.nodes)
-        self.map_queue = Pending()
-        self.final_queue = Pending()
-        self.commits = Commits()
-        self.task_sizer = Grain()
+        self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
+        self.retry_policy = RetryPolicy(spec.rules, attempts_max, self.ledger, self.nodes)
+        self.map_queue = TaskQueue()
+        self.final_queue = TaskQueue()
+        self.commits = CommitBatcher()
+        self.task_sizer = TaskSizer()
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
-        self.timeline = TimelineKeeper(now_s)
+        self.timeline = TimelineRecorder(now_s)
 
         on = backups if spec.rules.backups is None else spec.rules.backups
-        self.backups = Backups(self.timeout_s, on)
+        self.backups = BackupPolicy(self.timeout_s, on)
         self.ledger.reduces_per_slot = 0 if on else REDUCE_TASKS_PER_SLOT
-        self._progress = ProgressCount(spec.input_bytes, now_s - elapsed_s)
-        self._running = Flights(self.nodes, self._progress)
-        self._losses = Losses(self.ledger, self.nodes, self.commits, self._progress, losses_max)
+        self._progress = ProgressCounter(spec.input_bytes, now_s - elapsed_s)
+        self._running = RunningAttempts(self.nodes, self._progress)
+        self._losses = LossTracker(
+            self.ledger, self.nodes, self.commits, self._progress, losses_max
+        )
         self.attempts = self._running.attempts
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
-        self._effects: list[Effect] = []
-        self._stall_timeout = Patience(spec, no_node_s_max, now_s)
+        self._effects: list[SchedulerEffect] = []
+        self._stall_timeout = StallTimeout(spec, no_node_s_max, now_s)
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
-    def handle(self, event: Event, now_s: float) -> tuple[Effect, ...]:
+    def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
         """Handle an event. Returns what to do now, in this order.
 
         Events can come late, repeatedly, in any order, and after the end.
@@ -269,7 +271,7 @@ class JobScheduler:
         """The cost of the committed tasks. Takes time in proportion to their number."""
         if self._input_figures is None:
             self._input_figures = InputFigures.of(self.spec)
-        return figures_of(self._input_figures, self.spec.partitions, self.ledger, self.nodes)
+        return compute_figures(self._input_figures, self.spec.partitions, self.ledger, self.nodes)
 
     def _mark(self) -> None:
         ledger, progress = self.ledger, self._progress
@@ -319,8 +321,8 @@ class JobScheduler:
 
     def _fill_queues(self) -> None:
         """Queue all tasks that have to be given out."""
-        self.map_queue = Pending(still_pending(self.ledger.map_tasks()))
-        self.final_queue = Pending(still_pending(self.ledger.finals_in_order()))
+        self.map_queue = TaskQueue(still_pending(self.ledger.map_tasks()))
+        self.final_queue = TaskQueue(still_pending(self.ledger.finals_in_order()))
 
     def _fail(self, failure: Failure, phase: JobPhase = JobPhase.FAILED) -> None:
         if self.ending is not None:
@@ -360,11 +362,11 @@ class JobScheduler:
         self._job_step(LAST_STEP[JobPhase(batch.ending.progress.phase)])
 
     def _job_step(self, step: JobStep) -> None:
-        self.phase = after(JOB_TRANSITIONS, self.phase, step)
+        self.phase = next_state(JOB_TRANSITIONS, self.phase, step)
 
     def _assign(self) -> None:
         maps = self.ledger.maps_total
-        for task, node in given(self._queue, self.nodes, maps, self.sources_per_event_max):
+        for task, node in assign_tasks(self._queue, self.nodes, maps, self.sources_per_event_max):
             if isinstance(task, MapTask):
                 self._trim_task(task)
             self._start(task, node)
@@ -377,7 +379,7 @@ class JobScheduler:
         free = self.nodes.with_room(readers_only=False, queueing=False)
         if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
             return
-        idle = Idle(free, self.nodes.slots_total)
+        idle = IdleNodes(free, self.nodes.slots_total)
         kind = MapTask if self.ledger.maps_missing else FinalTask
         for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
             attempt.task.moves += attempt.behind_others_s > 0
@@ -388,7 +390,7 @@ class JobScheduler:
             self._start(task, node)
 
     @property
-    def _queue(self) -> Pending:
+    def _queue(self) -> TaskQueue:
         """The tasks that can be given out now."""
         if self.ledger.maps_missing:
             return self.map_queue

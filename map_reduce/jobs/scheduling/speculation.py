@@ -92,14 +92,14 @@ def _median(ordered: list[float]) -> float:
     return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
 
-class Idle(NamedTuple):
+class IdleNodes(NamedTuple):
     """Nodes with a free slot that no task waits for, and the number of all nodes' slots."""
 
     nodes: list[NodeState]
     slots_total: int
 
 
-class Backups:
+class BackupPolicy:
     """Chooses which backups to start now.
 
     Args:
@@ -122,7 +122,7 @@ class Backups:
         return None if times is None else times.expected_s(attempt.size_bytes)
 
     def wanted(
-        self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: Idle, now_s: float
+        self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: IdleNodes, now_s: float
     ) -> Iterator[tuple[Task, NodeState]]:
         """Yield tasks of a kind to start a second time, each with its node. The caller must start
         each one before it asks for the next."""
@@ -135,7 +135,7 @@ class Backups:
             if len(other.task.attempts) == 1 and isinstance(other.task, kind)
         ]
         for attempt in self._lagging(without_backup, now_s):
-            node = node_for(attempt, idle.nodes)
+            node = choose_backup_node(attempt, idle.nodes)
             if node is not None:
                 yield attempt.task, node
                 room -= 1
@@ -143,7 +143,7 @@ class Backups:
                     return
 
     def to_move(
-        self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: Idle, now_s: float
+        self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: IdleNodes, now_s: float
     ) -> Iterator[tuple[Attempt, NodeState]]:
         """Yield attempts that wait for a slot while another node is idle, each with that node. As
         in :meth:`wanted`, one after another."""
@@ -154,7 +154,7 @@ class Backups:
             too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
             if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue
-            node = node_for(attempt, free)
+            node = choose_backup_node(attempt, free)
             if node is not None:
                 yield attempt, node
 
@@ -200,7 +200,7 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
     return left_s if left_s > MARGIN * (expected_s + START_S) else 0.0
 
 
-def node_for(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:
+def choose_backup_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:
     """The node with a free slot that should run a backup of this attempt, or None."""
     task = attempt.task
     fit = (

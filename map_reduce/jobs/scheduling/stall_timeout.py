@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from map_reduce.jobs.scheduling import job_failures
-from map_reduce.jobs.scheduling.placement import Nodes
-from map_reduce.jobs.scheduling.task_queue import Pending
-from map_reduce.messages import Failure, JobSpec, path_of
+from map_reduce.jobs.scheduling.placement import NodeTable
+from map_reduce.jobs.scheduling.task_queue import TaskQueue
+from map_reduce.messages import Failure, JobSpec, get_split_path
 from map_reduce.messages.identifiers import Member
 
 
-class Patience:
+class StallTimeout:
     """Notes when a node last worked for the job, and when its input could last be read.
 
     Args:
@@ -31,7 +31,9 @@ class Patience:
     def refused(self, node: Member, reason: str) -> None:
         self._last_refusal = node, reason
 
-    def check(self, now_s: float, nodes: Nodes, queue: Pending, at_work: bool) -> Failure | None:
+    def check(
+        self, now_s: float, nodes: NodeTable, queue: TaskQueue, at_work: bool
+    ) -> Failure | None:
         """The failure of a job that has waited too long for its input or for nodes, else None."""
         bound_s, slots = self._no_node_s_max, nodes.slots_total
         unreadable = None if nodes.readers_alive else queue.for_readers()
@@ -39,7 +41,7 @@ class Patience:
         if unreadable is None:
             self._readable_s = now_s
         elif slots and now_s - self._readable_s > bound_s:
-            path = path_of(self._spec.splits[unreadable.index])
+            path = get_split_path(self._spec.splits[unreadable.index])
             failure = job_failures.no_reader(bound_s, path, self._spec.readers)
         if (slots and unreadable is not None) or at_work:
             self._served_s = now_s

@@ -112,7 +112,7 @@ MAP_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
 """For map tasks: their output is on one node and can be lost with it."""
 
 
-def after(table: Mapping[State, Mapping[Step, State]], state: State, step: Step) -> State:
+def next_state(table: Mapping[State, Mapping[Step, State]], state: State, step: Step) -> State:
     """The state that ``step`` leads to.
 
     Raises:

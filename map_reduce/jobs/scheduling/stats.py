@@ -6,9 +6,17 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.tasks import FinalTask, ReduceTask, Task
-from map_reduce.messages import Counts, Figures, JobSpec, Spread, block_of, names, size_bytes_of
+from map_reduce.messages import (
+    Counts,
+    Figures,
+    JobSpec,
+    Spread,
+    get_split_block,
+    get_split_bytes,
+    names,
+)
 
 
 class InputFigures(NamedTuple):
@@ -19,17 +27,17 @@ class InputFigures(NamedTuple):
 
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
-        refs = [ref for split in spec.splits if (ref := block_of(split)) is not None]
+        refs = [ref for split in spec.splits if (ref := get_split_block(split)) is not None]
         refs = [
             ref for ref in refs if names.job_of(ref.name) == spec.job_id
         ]  # not those of other jobs
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
-        return cls(spread(map(size_bytes_of, spec.splits)), stored_bytes)
+        return cls(spread(map(get_split_bytes, spec.splits)), stored_bytes)
 
 
-def figures_of(
-    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: Nodes
+def compute_figures(
+    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable
 ) -> Figures:
     """The figures of the committed tasks. Takes time in proportion to the number of tasks."""
     maps = [task.output.counts for task in ledger.map_tasks() if task.output is not None]

@@ -45,7 +45,7 @@ SHARD_BYTES_MAX = 2 << 20
 WIN_BYTES = 200
 """The size of a win without its sizes and counters, with some reserve."""
 
-TROUBLES_BYTES_MAX = 32 << 10
+FAILURE_HISTORIES_BYTES_MAX = 32 << 10
 """The limit for the strings in a shard's failure histories."""
 
 ENDING_BYTES = 250
@@ -107,7 +107,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
         return ENDING_BYTES + len(self.kind) + suspect
 
 
-class Trouble(msgspec.Struct, frozen=True, array_like=True):
+class FailureHistory(msgspec.Struct, frozen=True, array_like=True):
     """The failed attempts of a task: how they ended, and the input records that
     ended attempts and are now left out. ``first``: see MapWin."""
 
@@ -129,12 +129,12 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
     """The wins of neighbouring tasks; tasks without a win are missing.
 
     ``troubles`` are the tasks' failure histories, as many as fit into
-    ``TROUBLES_BYTES_MAX``. They save the next master from finding out again.
+    ``FAILURE_HISTORIES_BYTES_MAX``. They save the next master from finding out again.
     """
 
     maps: tuple[MapWin, ...] = ()
     finals: tuple[FinalWin, ...] = ()
-    troubles: tuple[Trouble, ...] = ()
+    troubles: tuple[FailureHistory, ...] = ()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -242,7 +242,7 @@ def final_shard(number: int) -> str:
     return f"finals/{number}"
 
 
-def labels(map_tasks: int, final_tasks: int, partitions: int) -> Iterator[str]:
+def shard_labels(map_tasks: int, final_tasks: int, partitions: int) -> Iterator[str]:
     """The labels of all shards of a job with so many tasks."""
     for number in range(-(-map_tasks // maps_per_shard(partitions))):
         yield map_shard(number)

@@ -17,7 +17,7 @@ from map_reduce.messages import (
     Tally,
 )
 
-PlaceInJob = tuple[int, int]
+TaskPosition = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
 
 
@@ -39,14 +39,14 @@ class JobTally:
         self.keys_skipped = 0
         self._names: dict[str, str] = {}  # so that each name is in memory only once
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
-        self._kept: dict[tuple[str, PlaceInJob], tuple[BadRecord, ...]] = {}
+        self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
 
     @property
     def skipped(self) -> int:
         return self.records_skipped + self.keys_skipped
 
-    def add(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
+    def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Add a task's tally. Returns what to subtract if its output is lost.
 
         The returned tally takes little memory: names are shared, and it has no input records.
@@ -67,12 +67,12 @@ class JobTally:
             self._room -= len(kept)
         return Tally(tuple(counters), tally.records_skipped, tally.keys_skipped)
 
-    def whole(self, phase: str, task: PlaceInJob, tally: Tally) -> Tally:
+    def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
         kept = self._kept.get((phase, task), ())
         return Tally(tally.counters, tally.records_skipped, tally.keys_skipped, kept)
 
-    def take_back(self, phase: str, task: PlaceInJob, tally: Tally) -> None:
+    def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
         """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
         for name, count in tally.counters:
             self.counters[name] -= count

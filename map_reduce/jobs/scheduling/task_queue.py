@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
-from map_reduce.jobs.scheduling.placement import Nodes
+from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.tasks import NodeState, ReduceTask, Task
 from map_reduce.messages.identifiers import Member
 
 
-class Needs(NamedTuple):
+class NodeConstraints(NamedTuple):
     """The constraints on the node that runs a task."""
 
     reader: bool  # it must see the input files
@@ -28,10 +28,10 @@ class Needs(NamedTuple):
     tried: frozenset[Member] = frozenset()  # the same, with less weight
 
     @classmethod
-    def of(cls, task: Task) -> Needs:
+    def of(cls, task: Task) -> NodeConstraints:
         return cls(task.readers_only, task.avoid, task.unfit, frozenset(task.evidence.nodes))
 
-    def met_by(self, node: NodeState, nodes: Nodes) -> bool:
+    def met_by(self, node: NodeState, nodes: NodeTable) -> bool:
         """Whether the node can run the task, and the task need not wait for a better node."""
         if self.reader and not node.reader:
             return False
@@ -44,14 +44,14 @@ class Needs(NamedTuple):
         return node in best and better.isdisjoint(nodes.awake())
 
 
-ANY_READER = Needs(reader=True, avoid=frozenset())
+ANY_READER = NodeConstraints(reader=True, avoid=frozenset())
 
 
-class Pending:
+class TaskQueue:
     """The tasks that wait for a node. Taking one that suits a node is O(1)."""
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
-        self._restricted: dict[Needs, deque[Task]] = {}
+        self._restricted: dict[NodeConstraints, deque[Task]] = {}
         self._readers: deque[Task] = deque()
         self._anywhere: deque[Task] = deque()
         self._count = 0
@@ -87,16 +87,16 @@ class Pending:
     def put_back(self, task: Task) -> None:
         """Add a task that was given out before, ahead of the others."""
         if task.avoid:
-            self._restricted.setdefault(Needs.of(task), deque()).append(task)
+            self._restricted.setdefault(NodeConstraints.of(task), deque()).append(task)
         else:
             (self._readers if task.readers_only else self._anywhere).appendleft(task)
         self._count += 1
 
-    def has_for(self, node: NodeState, nodes: Nodes) -> bool:
+    def has_for(self, node: NodeState, nodes: NodeTable) -> bool:
         """Whether a waiting task should run on this node."""
         return bool(self._queue_for(node, nodes))
 
-    def take(self, node: NodeState, nodes: Nodes) -> Task | None:
+    def take(self, node: NodeState, nodes: NodeTable) -> Task | None:
         """Remove and return the next task for this node, or None if there is none."""
         queue = self._queue_for(node, nodes)
         if not queue:
@@ -104,18 +104,18 @@ class Pending:
         task = queue.popleft()
         self._count -= 1
         if task.avoid and not queue:
-            del self._restricted[Needs.of(task)]
+            del self._restricted[NodeConstraints.of(task)]
         return task
 
-    def _queue_for(self, node: NodeState, nodes: Nodes) -> deque[Task]:
+    def _queue_for(self, node: NodeState, nodes: NodeTable) -> deque[Task]:
         for needs, queue in self._restricted.items():
             if needs.met_by(node, nodes):
                 return queue
         return self._readers if self._readers and node.reader else self._anywhere
 
 
-def given(
-    queue: Pending, nodes: Nodes, sources_each: int, sources_max: int
+def assign_tasks(
+    queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int
 ) -> Iterator[tuple[Task, NodeState]]:
     """Take tasks from the queue, and yield each with its node. The caller starts each at once.
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.tasks import Attempt, ReduceTask
-from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, path_of
+from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
 
 QUIET_SHARE = 1 / 3
 """A node's silence is mentioned after this share of the time after which it counts as lost."""
@@ -22,7 +22,7 @@ LARGE = 2.0
 """A task is called large or long from this many times the usual value on."""
 
 
-def tasks_of(scheduler: JobScheduler, now_s: float) -> JobTasks:
+def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
     """Describe the tasks of a job. Takes time in proportion to the running attempts."""
     now_s = scheduler.awake_time_s(now_s)
     ledger, timeline = scheduler.ledger, scheduler.timeline
@@ -74,7 +74,7 @@ def _waits_for(scheduler: JobScheduler) -> str:
     queue = scheduler.map_queue or scheduler.final_queue
     task = None if nodes.readers_alive else queue.for_readers()
     if task is not None:
-        path = path_of(scheduler.spec.splits[task.index])
+        path = get_split_path(scheduler.spec.splits[task.index])
         return f"none of the nodes that can read {path} is in the ring"
     if ledger.maps_missing and not scheduler.map_queue:
         return f"{ledger.maps_missing:,} map tasks must end first"

@@ -47,7 +47,7 @@ for each slot if that makes more parts."""
 PARTS_PER_SLOT = 4
 
 
-PATIENCE = 4.0
+RECORD_TIME_MARGIN = 4.0
 """An attempt waits for records that take up to this many times the expected time."""
 
 
@@ -55,7 +55,7 @@ WEIGHT = 0.25
 """Weight of the latest task in the expected time of an input record."""
 
 
-class Grain:
+class TaskSizer:
     """Decides how many input records make a task, for one job. Idle until a record is slow."""
 
     def __init__(self) -> None:
@@ -92,4 +92,4 @@ class Grain:
     @property
     def patience_s(self) -> float:
         """How long an input record of the next task can take."""
-        return max(HEAVY_S, PATIENCE * self.record_s)
+        return max(HEAVY_S, RECORD_TIME_MARGIN * self.record_s)

@@ -20,7 +20,7 @@ from map_reduce.jobs.scheduling.states import (
     MAP_TASK_TRANSITIONS,
     TaskState,
     TaskStep,
-    after,
+    next_state,
 )
 from map_reduce.jobs.scheduling.stored import Ending
 from map_reduce.messages import AttemptId, Counts, OutputPart, Source, Suspect, Tally
@@ -76,7 +76,7 @@ class Task(msgspec.Struct, eq=False):
     readers_only: bool = False  # only nodes that see the job's input files can run it
 
     def step(self, step: TaskStep) -> None:
-        self.state = after(self.transitions, self.state, step)
+        self.state = next_state(self.transitions, self.state, step)
 
     @property
     def own_endings(self) -> tuple[Ending, ...]:

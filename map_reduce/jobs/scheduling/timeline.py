@@ -56,7 +56,7 @@ class _OpenSpan(msgspec.Struct):
     kind: int
 
 
-class TimelineKeeper:
+class TimelineRecorder:
     """Keeps the timeline of one job.
 
     Args:
@@ -165,7 +165,7 @@ class TimelineKeeper:
 
     def brief(self, now_s: float) -> Timeline:
         """A timeline short enough for every node to keep."""
-        short = TimelineKeeper(
+        short = TimelineRecorder(
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_LANES_MAX, marks_max=0
         )
         short._resolution_s = self._resolution_s

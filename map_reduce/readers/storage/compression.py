@@ -59,7 +59,7 @@ _BINARY_FORMATS = (
 _FIRST_BYTES = {magic[0] for magic, *_ in (*_MAGIC, *_BINARY_FORMATS)}
 
 
-def packing_of(head: bytes, path: str) -> str:
+def detect_packing(head: bytes, path: str) -> str:
     """How a file with these first bytes is packed, or "" for text.
 
     Raises:

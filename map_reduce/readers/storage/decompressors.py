@@ -10,7 +10,7 @@ from typing import Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.storage.streams import DeferredErrorStream, ReadIntoStream, SmallReadStream
-from map_reduce.writers.compressors import zstd
+from map_reduce.writers.compressors import import_zstd
 
 
 def _open_gzip(source: Any, path: str) -> Any:
@@ -71,7 +71,7 @@ def _open_xz(source: Any, path: str) -> Any:
 
 def _open_zstd(source: Any, path: str) -> Any:
     try:
-        return zstd().ZstdFile(source)
+        return import_zstd().ZstdFile(source)
     except ImportError as error:
         raise _not_installed_error(path, "zstd") from error
 

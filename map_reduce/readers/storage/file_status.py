@@ -13,7 +13,7 @@ import msgspec
 
 from map_reduce.errors import InputError
 from map_reduce.messages.splits import Storage, TextFormat
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage import s3
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.content_encoding import needs_decoding, parse_encodings
@@ -52,7 +52,7 @@ class StoredFile(NamedTuple):
 
     def is_encoded(self, format: TextFormat) -> bool:
         """Whether it has to be fetched whole and decoded before it can be read in this format."""
-        return needs_decoding(self.encodings, self.address, is_text=kind_of(format).is_text)
+        return needs_decoding(self.encodings, self.address, is_text=get_record_kind(format).is_text)
 
 
 def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:

@@ -43,7 +43,7 @@ class OpenFile(io.FileIO):
             reason = "its content was changed"
         elif now.st_size < split.file_size or not split.ending:
             reason = f"it had {split.file_size} bytes and has {now.st_size}"
-        elif ending_of(last_bytes(self, split.file_size), now) != split.ending:
+        elif tail_checksum(read_tail(self, split.file_size), now) != split.ending:
             reason = "it was rewritten or replaced by another file"
         else:
             return
@@ -55,7 +55,7 @@ def is_address(path: str) -> bool:
     return _ADDRESS.match(path) is not None
 
 
-def broken_address(path: str) -> str:
+def explain_broken_address(path: str) -> str:
     """Explain a path that was an address before ``Path`` removed one of its slashes; "" if it is
     none."""
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
@@ -81,10 +81,10 @@ def open_file(path: str) -> OpenFile:
             f"there is no file {path} on this node, but it existed when the job was submitted"
         ) from error
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_error(path, error) from error
 
 
-def unreadable(path: str, error: OSError) -> InputError:
+def unreadable_error(path: str, error: OSError) -> InputError:
     """Return the error for an ``OSError`` while reading ``path``."""
     return InputUnreadableError(f"cannot read {path!r}: {error.strerror or error}")
 
@@ -96,12 +96,12 @@ def changed_error(path: str, reason: str) -> InputChangedError:
     )
 
 
-def last_bytes(file: OpenFile, size: int) -> bytes:
+def read_tail(file: OpenFile, size: int) -> bytes:
     """Read the last bytes of a file that had this size and may have grown. Raises OSError."""
     start = max(0, size - TAIL_BYTES)
     return file.read_at(start, size - start)
 
 
-def ending_of(last: bytes, status: os.stat_result) -> int:
+def tail_checksum(last: bytes, status: os.stat_result) -> int:
     """Return a checksum by which a file is recognised after it has grown."""
     return zlib.crc32(b"%d " % status.st_ino + last)

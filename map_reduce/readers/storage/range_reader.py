@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.storage.connections import PendingRequest
-from map_reduce.readers.storage.remote import store_of
+from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import vanished_error
 
 RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
@@ -33,10 +33,10 @@ QUICK_S, SLOW_S = 2.0, 8.0
 PREFETCH_FILES = 8
 """How many small files are fetched in advance while one is read."""
 
-_prefetched: dict[FileText, Future[StoreFile]] = {}
+_prefetched: dict[FileText, Future[RemoteFile]] = {}
 
 
-class StoreFile:
+class RemoteFile:
     """Like :class:`~map_reduce.readers.storage.local.OpenFile`, for a split's file at an address.
 
     Attributes:
@@ -45,7 +45,7 @@ class StoreFile:
     """
 
     def __init__(self, split: FileText) -> None:
-        self._store = store_of(split.storage.address or split.path, split.storage)
+        self._store = open_store(split.storage.address or split.path, split.storage)
         self._split = split
         self._position = split.start
         self._data_start = split.start
@@ -142,7 +142,7 @@ class StoreFile:
             self._next_range[3].cancel()
             self._next_range = None
 
-    def __enter__(self) -> StoreFile:
+    def __enter__(self) -> RemoteFile:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -168,13 +168,13 @@ def prefetch(splits: Iterable[FileText]) -> Iterator[FileText]:
                     future.cancel()
 
 
-def _open_and_check(split: FileText) -> StoreFile:
-    file = StoreFile(split)
+def _open_and_check(split: FileText) -> RemoteFile:
+    file = RemoteFile(split)
     file.check_unchanged(split)
     return file
 
 
-def open_remote_file(split: FileText) -> StoreFile:
+def open_remote_file(split: FileText) -> RemoteFile:
     """Open a file at an address. If it was prefetched, this raises the InputError of that."""
     future = _prefetched.pop(split, None)
-    return StoreFile(split) if future is None else future.result()
+    return RemoteFile(split) if future is None else future.result()

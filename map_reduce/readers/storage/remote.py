@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import FileText, Rows, Storage, TextFormat
-from map_reduce.readers.kinds import kind_of
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.connections import connections_for
 from map_reduce.readers.storage.content_encoding import PIECE_BYTES, decode_content, needs_decoding
 from map_reduce.readers.storage.hdfs import NATIVE_SCHEMES
@@ -33,7 +33,7 @@ _EXTRAS = {
 """The extra of this package that each scheme needs."""
 
 
-def store_of(address: str, storage: Storage) -> RemoteStore:
+def open_store(address: str, storage: Storage) -> RemoteStore:
     """Connect to an address's store. Raises InputUnreadableError if fsspec cannot do that."""
     scheme = address.partition("://")[0].lower()
     address = f"{scheme}{address[len(scheme) :]}"
@@ -81,10 +81,12 @@ def download_file(split: FileText) -> OpenFile:
         InputMissingError: there is no such file.
         InputUnreadableError: it cannot be downloaded or decoded.
     """
-    store = store_of(split.storage.address or split.path, split.storage)
+    store = open_store(split.storage.address or split.path, split.storage)
     with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
         encodings = store.download(file.name)
-        if not needs_decoding(encodings, store.address, is_text=kind_of(split.format).is_text):
+        if not needs_decoding(
+            encodings, store.address, is_text=get_record_kind(split.format).is_text
+        ):
             return OpenFile(file.name)
         with tempfile.NamedTemporaryFile(prefix="map-reduce-") as plain:
             plain.writelines(decode_content(file, encodings, split.path))
@@ -92,7 +94,7 @@ def download_file(split: FileText) -> OpenFile:
             return OpenFile(plain.name)
 
 
-def pieces_at(address: str) -> Iterator[bytes]:
+def read_remote_file(address: str) -> Iterator[bytes]:
     """Yield a whole file in pieces. Raises InputError, as :func:`download_file` does."""
     as_bytes = TextFormat(rows=Rows(kind="bytes"))
     split = FileText(redact_address(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))

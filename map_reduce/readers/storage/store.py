@@ -22,7 +22,7 @@ from map_reduce.readers.storage.file_status import StoredFile, status_from_info
 from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store_errors import (
     FolderError,
-    explained,
+    describe_store_error,
     is_permanent,
     is_refused,
     is_timeout,
@@ -117,7 +117,7 @@ class RemoteStore:
             log.info(
                 "requesting %s again: %s",
                 redact_address(address),
-                explained(last_error, self.storage, address),
+                describe_store_error(last_error, self.storage, address),
             )
             time.sleep(pause_s)
         raise read_error(address, last_error, self.storage, tries)

@@ -26,7 +26,7 @@ _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project"
 _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 
 
-def explained(error: BaseException, storage: Storage, address: str = "") -> str:
+def describe_store_error(error: BaseException, storage: Storage, address: str = "") -> str:
     """Return the text of a store's error, without secrets."""
     if is_timeout(error):
         return f"no answer within {time_limits.ANSWER_S_MAX:g} s"
@@ -93,7 +93,7 @@ def vanished_error(path: str) -> InputMissingError:
 def read_error(address: str, error: BaseException, storage: Storage, tries: int) -> InputError:
     """Return the error for a file that cannot be read."""
     name, status = redact_address(address), _http_status(error)
-    reason = explained(error, storage, address)
+    reason = describe_store_error(error, storage, address)
     if isinstance(error, FileNotFoundError) or status in (404, 410):
         return InputMissingError(f"no file {name!r}")
     if s3.is_archived(error):

@@ -17,7 +17,7 @@ from map_reduce.readers.storage.content_encoding import decode_content, parse_en
 from map_reduce.readers.storage.file_status import StoredFile, version_checksum
 from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store import RemoteStore
-from map_reduce.readers.storage.store_errors import explained
+from map_reduce.readers.storage.store_errors import describe_store_error
 from map_reduce.readers.storage.web_listing import PageLinks, parse_links
 from map_reduce.util.redaction import redact_address, split_address
 
@@ -67,7 +67,9 @@ class WebStore(RemoteStore):
             return PendingRequest(self.run(self._page(address))).wait()[1].entries
         except Exception as error:  # noqa: BLE001  aiohttp has many kinds
             log.debug(
-                "no page %s: %s", redact_address(address), explained(error, self.storage, address)
+                "no page %s: %s",
+                redact_address(address),
+                describe_store_error(error, self.storage, address),
             )
             return []
 

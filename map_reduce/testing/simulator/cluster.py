@@ -10,18 +10,14 @@ import msgspec
 
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.messages import (
-    AttemptId,
-    BlockRef,
-    JobSpec,
-)
+from map_reduce.messages import AttemptId, BlockRef, JobSpec
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.record import Birth
 from map_reduce.testing.simulator.work import SimulatedWork
 from map_reduce.testing.simulator.world import VirtualProcess, World
 
 
-class BegunAttempt(msgspec.Struct):
+class SimulatedAttempt(msgspec.Struct):
     """An attempt that has begun, for the judge."""
 
     attempt: AttemptId
@@ -29,7 +25,7 @@ class BegunAttempt(msgspec.Struct):
     began_s: float
     ended_s: float | None = None
     failed: bool = False
-    found_useless: bool = False  # map outputs that it had
+    rejected_sources: bool = False  # map outputs that it had
     bounds: bytes | None = None  # of the partitions, as sent to a map
     records: range = range(0)  # the records that a map kept in the end
 
@@ -43,7 +39,7 @@ class SimulatedCluster:
     spec: Any = None
     birth: Birth | None = None
     listed: Callable[[], tuple[NodeSlots, ...]] = tuple
-    runs: list[BegunAttempt] = field(default_factory=list)
+    runs: list[SimulatedAttempt] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
     takeovers: int = 0

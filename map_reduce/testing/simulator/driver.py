@@ -7,17 +7,15 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from map_reduce.jobs.steps import (
-    Crew,
+    AcquireLock,
     FetchBlock,
     PutFile,
+    StepEffect,
     Steps,
     StoreBlock,
-    TakeTurn,
-    Wish,
+    ThreadGroup,
 )
-from map_reduce.messages import (
-    BlockRef,
-)
+from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
 from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
@@ -25,14 +23,14 @@ from map_reduce.records.steps import (
     ChangeRecord,
     FindOwners,
     FindReplicas,
-    FindSilent,
+    FindSilentMembers,
     ForgetRecord,
     MoveRecord,
+    ProbeReplicas,
     ReadRecord,
     RecordSteps,
-    SeeReplicas,
 )
-from map_reduce.testing.simulator.world import TIMEOUT_S, Draws, Host, VirtualProcess
+from map_reduce.testing.simulator.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
 from map_reduce.transport import Ask, translated
 from map_reduce.transport.effects import AskAll, Sleep
 
@@ -45,7 +43,7 @@ BACK_OFF_US = 5_000
 BACK_OFF_US_MAX = 500_000
 
 
-class RingAround(Protocol):
+class RingServices(Protocol):
     """What a driver needs of the ring: the owners of places, and blocks."""
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]: ...
@@ -66,8 +64,8 @@ class VirtualDriver:
         self,
         host: Host,
         proposer: Proposer,
-        ring: RingAround,
-        draws: Draws,
+        ring: RingServices,
+        draws: RandomStream,
         *,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
@@ -77,7 +75,7 @@ class VirtualDriver:
         self._draws = draws
         self._timeout_s = timeout_s
 
-    def start(self, group: Crew, steps: Steps[None]) -> None:
+    def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
         self._host.world.begin(self._host, self.carry_out(steps))
 
     def finish(self, steps: Steps[T]) -> T:
@@ -95,7 +93,7 @@ class VirtualDriver:
     def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
         return translated(steps, self._translate)
 
-    def _translate(self, effect: Wish) -> VirtualProcess[Any]:
+    def _translate(self, effect: StepEffect) -> VirtualProcess[Any]:
         proposer, ring = self.proposer, self._ring
         match effect:
             case ChangeRecord(record, change, within_s):
@@ -106,7 +104,7 @@ class VirtualDriver:
                 return (yield from self.settle(proposer.reconfigure(record, members), within_s))
             case ForgetRecord(record):
                 proposer.forget(record)
-            case TakeTurn(lock):
+            case AcquireLock(lock):
                 while not lock.acquire(blocking=False):
                     yield Sleep(LOCK_POLL_S)
             case Ask() | AskAll() | Sleep():
@@ -120,7 +118,7 @@ class VirtualDriver:
             case PutFile(ref, path):
                 yield from ring.store_block(ref.name, Path(path).read_bytes())
                 Path(path).unlink()
-            case FindSilent(record):
+            case FindSilentMembers(record):
                 replicas = proposer.known(record).members
                 ask_all = {
                     replica: GetRecord(record.name, replica.identity) for replica in replicas
@@ -138,7 +136,7 @@ class VirtualDriver:
                     for node, reply in answers.items()
                     if isinstance(reply, ReplicaIs)
                 }
-            case SeeReplicas(replicas):
+            case ProbeReplicas(replicas):
                 seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
                 return {
                     replica: reply.replica if isinstance(reply, ReplicaIs) else None

@@ -13,20 +13,18 @@ from typing import Any, NamedTuple
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import ClusterError, MapReduceError
-from map_reduce.jobs.executor.executor import Attempts, ExecutorSettings
+from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.jobs.executor.shuffle import LostSource
-from map_reduce.jobs.master.changes import Changes
-from map_reduce.jobs.master.context import Surroundings
-from map_reduce.jobs.master.leases import Leases
-from map_reduce.jobs.master.lookup import inquire
-from map_reduce.jobs.master.registry import Masters
-from map_reduce.jobs.master.watcher import Specifications
+from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.jobs.master.context import MasterContext
+from map_reduce.jobs.master.leases import LeasePolicy
+from map_reduce.jobs.master.lookup import find_master
+from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.master.watcher import SpecificationStore
 from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.steps import (
-    Steps,
-)
+from map_reduce.jobs.steps import Steps
 from map_reduce.messages import (
     OVER,
     Answer,
@@ -48,13 +46,13 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S, TASKS_SILENT_S
 from map_reduce.records.paxos import Acceptor, Persist, Proposer
-from map_reduce.server.job_handlers import JobsHere, Round
+from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.simulator.cluster import SimulatedCluster
 from map_reduce.testing.simulator.driver import VirtualDriver
 from map_reduce.testing.simulator.pool import SimulatedPool
-from map_reduce.testing.simulator.world import Draws, Host, VirtualProcess
+from map_reduce.testing.simulator.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport import Ask
-from map_reduce.transport.batching import AnswerHeard, Outbox
+from map_reduce.transport.batching import AnswerCallback, Outbox
 from map_reduce.transport.effects import Sleep
 
 RESULT_TTL_S = 3600.0
@@ -69,7 +67,7 @@ SENDERS_MAX = 3
 class SimulatedFetcher:
     """Checks that the map outputs exist; here they have no bytes."""
 
-    def functions_of(self, job_id: str) -> None: ...
+    def find_functions_file(self, job_id: str) -> None: ...
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
         for source in order.work.sources if isinstance(order.work, ReduceWork) else ():
@@ -95,7 +93,7 @@ class _Me(NamedTuple):
     allowance_s: float = 0.0
 
 
-class JobService:
+class SimulatedJobService:
     """The masters and attempts of one host.
 
     Args:
@@ -108,10 +106,10 @@ class JobService:
         cluster: SimulatedCluster,
         host: Host,
         driver: VirtualDriver,
-        draws: Draws,
+        draws: RandomStream,
         slots: int,
         nodes: Callable[[], tuple[NodeSlots, ...]],
-        blocks: Specifications,
+        blocks: SpecificationStore,
     ) -> None:
         assert host.sender is not None, "only a node has jobs"
         self._cluster = cluster
@@ -120,7 +118,7 @@ class JobService:
         self._has_ended = False
         self._store = MemoryBlockStore()
         me, clock = _Me(host.sender), host.world
-        attempts = Attempts(
+        attempts = Executor(
             me=me,
             driver=driver,
             fetching=lambda wanted: SimulatedFetcher(),
@@ -128,30 +126,30 @@ class JobService:
             clock=clock,
             outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),
             masters=MasterContact(
-                post=SimulatedPost(host, ReportAttempts),
-                find_master=partial(inquire, REPLICAS),
+                post=SimulatedBatchSender(host, ReportAttempts),
+                find_master=partial(find_master, REPLICAS),
                 is_over=lambda job_id: self._has_ended,
             ),
             settings=ExecutorSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
         )
-        context = Surroundings(
+        context = MasterContext(
             me=me,
             clock=clock,
             nodes=nodes,
             alone=False,
-            orders=SimulatedPost(host, OrderAttempts),
+            orders=SimulatedBatchSender(host, OrderAttempts),
             driver=driver,
             lease_s=LEASE_S,
-            leases=Leases(LEASE_S),
+            leases=LeasePolicy(LEASE_S),
             attempts_max=3,
             task_timeout_s=60.0,
             backups=cluster.backups,
             node_silence_s_max=TASKS_SILENT_S,
-            changes=Changes(),
+            changes=ChangeListeners(),
             scheduler=cluster.scheduler,
         )
-        self.masters = Masters(context, blocks, result_ttl_s=RESULT_TTL_S)
-        self._handlers = JobsHere(self.masters, attempts)
+        self.masters = MasterRegistry(context, blocks, result_ttl_s=RESULT_TTL_S)
+        self._handlers = JobHandlers(self.masters, attempts)
         self._answers = self._handlers.answers()
         first_s = draws.within(0, 250) / 1000
         for work in self._handlers.rounds().values():
@@ -191,7 +189,7 @@ class JobService:
         spec = self._cluster.spec
         return 0 if spec is None else self.masters.epoch_of(spec.job_id)
 
-    def _repeat(self, work: Round, first_s: float) -> VirtualProcess[None]:
+    def _repeat(self, work: PeriodicWork, first_s: float) -> VirtualProcess[None]:
         yield Sleep(first_s)
         while True:
             yield from self._driver.carry_out(work.steps())
@@ -201,13 +199,15 @@ class JobService:
 class SimulatedNode(Host):
     """A node with a replica of records and with jobs. Its ring is not simulated."""
 
-    def __init__(self, cluster: SimulatedCluster, number: int, slots: int, draws: Draws) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, number: int, slots: int, draws: RandomStream
+    ) -> None:
         self.member = Member(cluster.world.addresses[number], 1)
         super().__init__(cluster.world, number, self.member)
         self.replica = Replica(self.member.address, 100 + number)
         self._acceptor = Acceptor(self.replica)
         self.driver = VirtualDriver(self, Proposer(self.member), cluster, draws)
-        self.jobs = JobService(
+        self.jobs = SimulatedJobService(
             cluster, self, self.driver, draws, slots, lambda: cluster.listed(), cluster
         )
         self.masters = self.jobs.masters
@@ -219,18 +219,18 @@ class SimulatedNode(Host):
         return next((e.message for e in effects if not isinstance(e, Persist)), None)
 
 
-class SimulatedPost:
+class SimulatedBatchSender:
     """Sends the orders and reports of one life of a node in batches, as ``transport/peers.py``
     does. Its processes end with the node."""
 
     def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:
         self._host = host
         self._envelope = envelope
-        self._outbox: Outbox[Address, tuple[Any, AnswerHeard]] = Outbox(
+        self._outbox: Outbox[Address, tuple[Any, AnswerCallback]] = Outbox(
             items_max=ITEMS_MAX, bytes_max=ITEMS_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Any, on_answer: AnswerHeard) -> None:
+    def put(self, peer: Address, key: Hashable, item: Any, on_answer: AnswerCallback) -> None:
         self._outbox.put(peer, key, (item, on_answer), 1)
 
     def flush(self) -> None:

@@ -14,20 +14,20 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from map_reduce.testing.simulator.world import SECOND_US, Draws
+from map_reduce.testing.simulator.world import SECOND_US, RandomStream
 
-P = TypeVar("P", bound="ActPlan")
+P = TypeVar("P", bound="EventPlan")
 
 RUNS_MAX = 400
 
-CENT_US = SECOND_US // 100
+CENTISECOND_US = SECOND_US // 100
 
-TROUBLE_S = 9
+FAULTS_END_S = 9
 """After this many seconds all faults are over."""
 
 
 @dataclass(frozen=True)
-class Act:
+class PlanEvent:
     """One event. ``nodes`` are numbers of nodes; the kind says what each is for."""
 
     at_us: int
@@ -44,7 +44,7 @@ class Act:
         return f" for {self.duration_us / SECOND_US:g} s" if self.duration_us else ""
 
 
-class ActPlan:
+class EventPlan:
     """Base of plans: dataclasses with ``acts`` in the order of time."""
 
     acts: tuple[Any, ...]
@@ -86,7 +86,7 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
     return kept
 
 
-class JobFault(Act):
+class JobFault(PlanEvent):
     """A fault: crash, vanish (its machine crashes too), pause, cut (off another node) or cancel.
 
     With "cancel" the node is asked to cancel the job. Node -1 is the master.
@@ -99,7 +99,7 @@ class JobFault(Act):
 
 
 @dataclass(frozen=True)
-class JobPlan(ActPlan):
+class JobPlan(EventPlan):
     """The plan of a run; other random choices are drawn during the run."""
 
     seed: int
@@ -117,29 +117,33 @@ class JobPlan(ActPlan):
 
 def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
     """Return the plan of a seed. With ``cancels``, some plans cancel the job."""
-    draws = Draws(seed, "job plan")
+    draws = RandomStream(seed, "job plan")
     calm = seed % 3 == 0
     nodes = draws.one_of((3, 5, 5, 5, 6))
     splits = draws.one_of((1, 2, 4, 7, 12, 20))
     deaths = (min(nodes, 5) - 1) // 2  # of members of records, which are not replaced here
     acts: list[JobFault] = []
-    machines = Draws(seed, "job machines")
+    machines = RandomStream(seed, "job machines")
     for number in range(draws.within(0, deaths)):
-        at_us = 3 * SECOND_US * number + draws.within(0, 250) * CENT_US  # mostly while it runs
+        at_us = (
+            3 * SECOND_US * number + draws.within(0, 250) * CENTISECOND_US
+        )  # mostly while it runs
         node = -1 if calm or draws.chance(0.6) else draws.below(nodes)
         acts.append(JobFault(at_us, machines.one_of(("crash", "vanish")), (node,)))
     if not calm:
         for _ in range(draws.within(0, 5)):
-            at_us = draws.within(0, TROUBLE_S * 100) * CENT_US
+            at_us = draws.within(0, FAULTS_END_S * 100) * CENTISECOND_US
             node = -1 if draws.chance(0.5) else draws.below(nodes)
             if draws.chance(0.5):
-                acts.append(JobFault(at_us, "pause", (node,), draws.within(2, 60) * 10 * CENT_US))
+                acts.append(
+                    JobFault(at_us, "pause", (node,), draws.within(2, 60) * 10 * CENTISECOND_US)
+                )
             else:
-                duration_us = draws.within(2, 60) * 10 * CENT_US
+                duration_us = draws.within(2, 60) * 10 * CENTISECOND_US
                 acts.append(JobFault(at_us, "cut", (node, draws.below(nodes)), duration_us))
-    cancelling = Draws(seed, "job cancelling")
+    cancelling = RandomStream(seed, "job cancelling")
     if cancels and cancelling.chance(0.2):
-        at_us = cancelling.within(50, 400) * CENT_US
+        at_us = cancelling.within(50, 400) * CENTISECOND_US
         acts.append(JobFault(at_us, "cancel", (cancelling.below(nodes),)))
     rough = not calm and draws.chance(0.6)
     return JobPlan(

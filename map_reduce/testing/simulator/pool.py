@@ -16,10 +16,10 @@ from map_reduce.messages import (
     StartAttempt,
     WholeWork,
 )
-from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
-from map_reduce.testing.simulator.world import Draws, Host, VirtualProcess
+from map_reduce.testing.simulator.cluster import SimulatedAttempt, SimulatedCluster
+from map_reduce.testing.simulator.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
-from map_reduce.workers.protocol import Assignment, Made, matches
+from map_reduce.workers.interface import Assignment, OutputData, matches
 
 WORK_MS = (40, 900)
 
@@ -32,13 +32,15 @@ RECORD_S = 0.05
 class SimulatedPool:
     """The ``WorkerPool`` for one life of a node. The run decides what attempts do."""
 
-    def __init__(self, cluster: SimulatedCluster, node: Host, draws: Draws, slots: int) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, node: Host, draws: RandomStream, slots: int
+    ) -> None:
         self.slots = slots
         self._cluster = cluster
         self._node = node
         self._draws = draws
         self._waiting: list[Assignment] = []
-        self._running: dict[AttemptId, BegunAttempt] = {}
+        self._running: dict[AttemptId, SimulatedAttempt] = {}
 
     def submit(self, task: Assignment) -> None:
         self._waiting.append(task)
@@ -67,29 +69,29 @@ class SimulatedPool:
         while self._waiting and len(self._running) < self.slots:
             assignment = self._waiting.pop(0)
             order = assignment.order
-            run = BegunAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
+            run = SimulatedAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
             if isinstance(order.work, MapWork):
                 run.bounds = order.work.bounds
             self._running[order.attempt] = run
             self._cluster.runs.append(run)
             self._cluster.world.begin(self._node, self._run(assignment, run))
 
-    def _run(self, assignment: Assignment, run: BegunAttempt) -> VirtualProcess[None]:
+    def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
         order, rest = yield from self._share(assignment, run)
         outcome = self._cluster.work.outcome(order, self._node.number)
-        output: Made = None
+        output: OutputData = None
         if isinstance(outcome, MapOutput):
             outcome, output = msgspec.structs.replace(outcome, rest=rest), b""
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
         if self._running.get(run.attempt) is run:  # otherwise it was stopped
             del self._running[run.attempt]
             run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
-            run.found_useless = isinstance(outcome, Failed) and bool(outcome.lost_sources)
+            run.rejected_sources = isinstance(outcome, Failed) and bool(outcome.lost_sources)
             assignment.ended(outcome, output)
             self._fill_slots()
 
     def _share(
-        self, assignment: Assignment, run: BegunAttempt
+        self, assignment: Assignment, run: SimulatedAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
         """Return the work of the attempt, perhaps after it has given back some records."""
         order, rest = assignment.order, None

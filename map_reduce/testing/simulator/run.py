@@ -28,21 +28,18 @@ import msgspec
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
-from map_reduce.messages import (
-    Done,
-    OutputPart,
-)
+from map_reduce.messages import Done, OutputPart
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
-from map_reduce.testing.simulator.cluster import BegunAttempt, SimulatedCluster
+from map_reduce.testing.simulator.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.simulator.node import SimulatedNode
-from map_reduce.testing.simulator.plan import TROUBLE_S, JobFault, JobPlan
+from map_reduce.testing.simulator.plan import FAULTS_END_S, JobFault, JobPlan
 from map_reduce.testing.simulator.work import SimulatedWork
-from map_reduce.testing.simulator.world import SECOND_US, Draws, Network, World, in_silence
+from map_reduce.testing.simulator.world import SECOND_US, Network, RandomStream, World, silenced_log
 
-PATIENCE_S = 60.0
+JOB_END_S_MAX = 60.0
 
 CANCEL_S_MAX = 1.5
 """After this time the master knows that the job must end, if no fault happens."""
@@ -84,7 +81,7 @@ class JobRun:
         cluster: type[SimulatedCluster] = SimulatedCluster,
     ) -> None:
         self.plan = plan
-        draws = Draws(plan.seed, "job network")
+        draws = RandomStream(plan.seed, "job network")
         self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
         self.world = World(addresses, self.network, readable=readable)
@@ -92,7 +89,9 @@ class JobRun:
             self.world, work, listed=self.listed, heavy=plan.heavy, backups=not plan.calm
         )
         self.nodes = [
-            SimulatedNode(self.cluster, number, plan.slots, Draws(plan.seed, f"node {number}"))
+            SimulatedNode(
+                self.cluster, number, plan.slots, RandomStream(plan.seed, f"node {number}")
+            )
             for number in range(plan.nodes)
         ]
         for node in self.nodes:
@@ -121,10 +120,10 @@ class JobRun:
         plan, world = self.plan, self.world
         for act in plan.acts:
             world.at(act.at_us, None, self._apply, act)
-        world.after(TROUBLE_S + 7, self.network.heal)
+        world.after(FAULTS_END_S + 7, self.network.heal)
         if plan.submitted:
             self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
-        world.run((TROUBLE_S + 7 + PATIENCE_S) * SECOND_US, self._is_over)
+        world.run((FAULTS_END_S + 7 + JOB_END_S_MAX) * SECOND_US, self._is_over)
         self.judged = True
         self.network.heal()
         return JobVerdict(
@@ -205,7 +204,7 @@ class JobRun:
 
         node.paused_until_us = 0
         driver = node.driver
-        node.run(driver.settle(driver.proposer.read(record), PATIENCE_S), on_read)
+        node.run(driver.settle(driver.proposer.read(record), JOB_END_S_MAX), on_read)
         self.world.run(self.world.now_us + 30 * SECOND_US, lambda: bool(endings))
         ending = endings[0] if endings else None
         if ending is None:
@@ -242,8 +241,8 @@ class JobRun:
 
     def _check_repeated_work(self) -> str | None:
         dead = {node.number for node in self.nodes if not node.up}
-        useless = len({run.attempt.epoch for run in self.cluster.runs if run.found_useless})
-        runs: dict[tuple[int, int], list[BegunAttempt]] = {}
+        useless = len({run.attempt.epoch for run in self.cluster.runs if run.rejected_sources})
+        runs: dict[tuple[int, int], list[SimulatedAttempt]] = {}
         for run in self.cluster.runs:
             for record in run.records:
                 runs.setdefault((run.attempt.task, record), []).append(run)
@@ -255,7 +254,7 @@ class JobRun:
         return None
 
 
-def carry_out(
+def run_job_plan(
     plan: JobPlan,
     work: SimulatedWork,
     *,
@@ -263,5 +262,5 @@ def carry_out(
     cluster: type[SimulatedCluster] = SimulatedCluster,
 ) -> JobVerdict:
     """Run the job under the plan, with the nodes' log silenced."""
-    with in_silence():
+    with silenced_log():
         return JobRun(plan, work, readable=readable, cluster=cluster).run()

@@ -10,10 +10,10 @@ from typing import Any, Protocol
 import msgspec
 
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.batches import batches_of
-from map_reduce.execution.functions import LoadedFunctions, prepared
+from map_reduce.execution.batches import read_batches
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.sort_sample import sample_bounds
-from map_reduce.execution.progress import Tracker
+from map_reduce.execution.progress import ProgressTracker
 from map_reduce.jobs.scheduling.partitioning import partitions_for
 from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
@@ -26,8 +26,8 @@ from map_reduce.messages import (
     Sampled,
     Split,
     StartAttempt,
+    count_split_records,
     names,
-    records_of,
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.records.record import Birth
@@ -51,7 +51,7 @@ class SimulatedWork(Protocol):
         """Return what is wrong with the result of a finished job, or None."""
 
 
-def spec_of(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
+def make_job_spec(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
     """Return a specification of a job with these splits and without functions."""
     return JobSpec(
         job_id=birth.name,
@@ -75,7 +75,8 @@ class UserWork:
     not share what a function stores in its globals.
 
     Args:
-        load: unpickles a new copy of the functions, in the form that :func:`prepared` takes.
+        load: unpickles a new copy of the functions, in the form that :func:`assemble_functions`
+            takes.
         cut: returns the input, in about this many splits.
         judge: returns what is wrong with the results (pickled parts, in order) and the counters.
         folder: an empty folder for map outputs.
@@ -99,26 +100,26 @@ class UserWork:
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         splits = self._cut(plan.splits)
-        spec = spec_of(birth, plan, splits)
-        functions = prepared(*self._load())
+        spec = make_job_spec(birth, plan, splits)
+        functions = assemble_functions(*self._load())
         sampled = Sampled(b"", 0)
         if functions.sorts and splits:
-            batches = batches_of(splits[len(splits) // 2], None)
+            batches = read_batches(splits[len(splits) // 2], None)
             sampled = sample_bounds([batches], functions, spec.partitions)
         if functions.sorts:
             spec = msgspec.structs.replace(spec, partitions=sampled.bounds + 1)
         return msgspec.structs.replace(spec, bounds=sampled.pickled)
 
     def records(self, split: Split) -> int:
-        return records_of(split) or 0
+        return count_split_records(split) or 0
 
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         if node not in self._loaded:
-            self._loaded[node] = prepared(*self._load())
+            self._loaded[node] = assemble_functions(*self._load())
         functions = self._loaded[node]
         output = self._folder / f"{node}-{next(self._numbers)}"
         outcome, path = run_attempt(
-            order, self._local(order), output, Tracker(), functions, f"node {node}"
+            order, self._local(order), output, ProgressTracker(), functions, f"node {node}"
         )
         if isinstance(outcome, MapOutput):
             name = names.map_output(order.attempt)

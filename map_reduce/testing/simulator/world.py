@@ -52,11 +52,11 @@ TIMEOUT_S = 0.5
 REQUESTED, REPLIED, TIMED_OUT, WRITTEN, ACTED = range(5)
 """Kinds of events in a trace."""
 
-HASHED_TOGETHER = 4096
+HASH_BATCH_SIZE = 4096
 """So many numbers, four for each event, are hashed at a time, which is faster."""
 
 
-class Draws:
+class RandomStream:
     """A stream of random numbers that depends only on ``purpose`` and ``seed``."""
 
     def __init__(self, seed: int, purpose: str) -> None:
@@ -84,7 +84,7 @@ class Draws:
         return choices[self.below(len(choices))]
 
 
-class Mortal(Protocol):
+class EventOwner(Protocol):
     """The process to which an event belongs: its events end with it, and wait while it is
     paused."""
 
@@ -98,7 +98,7 @@ class VirtualTime:
     def __init__(self) -> None:
         self.now_us = 0
         self._queue: list[
-            tuple[int, int, Mortal | None, Callable[..., object], tuple[Any, ...]]
+            tuple[int, int, EventOwner | None, Callable[..., object], tuple[Any, ...]]
         ] = []
         self._age = count(1)
 
@@ -106,7 +106,11 @@ class VirtualTime:
         return self.now_us / SECOND_US
 
     def at(
-        self, delay_us: int, owner: Mortal | None, action: Callable[..., object], *arguments: Any
+        self,
+        delay_us: int,
+        owner: EventOwner | None,
+        action: Callable[..., object],
+        *arguments: Any,
     ) -> None:
         """Call the action after the delay. If it belongs to a process, skip it if that has ended,
         and delay it while that is paused."""
@@ -138,7 +142,7 @@ class VirtualTime:
 
 
 @contextmanager
-def in_silence() -> Iterator[None]:
+def silenced_log() -> Iterator[None]:
     """Silence the nodes' log, because faults are normal in a simulator."""
     log = logging.getLogger("map_reduce")
     level = log.level
@@ -160,7 +164,7 @@ class Network:
 
     def __init__(
         self,
-        draws: Draws,
+        draws: RandomStream,
         *,
         delay_us: tuple[int, int] = DELAY_US,
         loss: float = 0.0,
@@ -172,26 +176,28 @@ class Network:
         self._delays_us = delay_us[1] - delay_us[0] + 1
         self._loss = loss
         self._doubling = doubling
-        self._deaf: list[tuple[int, int]] = []
+        self._cut_links: list[tuple[int, int]] = []
 
     def part(self, first: int, other: int) -> None:
         """Cut the connection between two nodes, in both directions."""
-        self._deaf += [(first, other), (other, first)]
+        self._cut_links += [(first, other), (other, first)]
 
     def join(self, first: int, other: int) -> None:
         """Undo :meth:`part`; does nothing if the connection works again."""
-        self._deaf = [pair for pair in self._deaf if pair not in ((first, other), (other, first))]
+        self._cut_links = [
+            pair for pair in self._cut_links if pair not in ((first, other), (other, first))
+        ]
 
     def heal(self) -> None:
         """From now on every message arrives, once."""
-        self._deaf.clear()
+        self._cut_links.clear()
         self._loss = self._doubling = 0.0
 
-    def fate(self, sender: int, receiver: int) -> tuple[int, ...]:
+    def draw_delays(self, sender: int, receiver: int) -> tuple[int, ...]:
         """Return the delays, in microseconds, after which copies of a message arrive."""
         if sender == receiver:
             return (0,)
-        if self._deaf and (sender, receiver) in self._deaf:
+        if self._cut_links and (sender, receiver) in self._cut_links:
             return ()
         delay_us = self._shortest_us + int(self._uniform() * self._delays_us)
         if self._loss and self._draws.chance(self._loss):
@@ -202,7 +208,7 @@ class Network:
 
 
 VirtualProcess = Generator[Ask | AskAll | Sleep, Any, T]
-Then = Callable[[Any, ClusterError | None], None]
+ResultCallback = Callable[[Any, ClusterError | None], None]
 
 
 class Host:
@@ -220,7 +226,7 @@ class Host:
         self.vanished = False  # its machine is gone too: connections are not even refused
         self.paused_until_us = 0
 
-    def run(self, process: VirtualProcess[T], callback: Then) -> None:
+    def run(self, process: VirtualProcess[T], callback: ResultCallback) -> None:
         """Start a process now; ``callback`` gets its result or its error."""
         self.world.resume(self, _with_callback(process, callback))
 
@@ -238,7 +244,7 @@ class Host:
         self.paused_until_us = max(self.paused_until_us, self.world.now_us + duration_us)
 
 
-def _with_callback(process: VirtualProcess[T], callback: Then) -> VirtualProcess[None]:
+def _with_callback(process: VirtualProcess[T], callback: ResultCallback) -> VirtualProcess[None]:
     try:
         result = yield from process
     except ClusterError as error:
@@ -247,7 +253,7 @@ def _with_callback(process: VirtualProcess[T], callback: Then) -> VirtualProcess
         callback(result, None)
 
 
-class Meter(Protocol):
+class TrafficObserver(Protocol):
     """Counts messages."""
 
     def request(self, sender: Member | None, message: Message) -> None: ...
@@ -255,7 +261,7 @@ class Meter(Protocol):
     def reply(self, message: Message) -> None: ...
 
 
-class Question:
+class OpenRequest:
     """A request that a process waits for. ``replies``: those so far, of several nodes."""
 
     __slots__ = ("ask", "enough", "host", "missing", "open", "peer", "process", "replies")
@@ -291,16 +297,16 @@ class World(VirtualTime):
         self.addresses = addresses
         self.network = network
         self.trace = Trace(readable)
-        self.meter: Meter | None = None
+        self.meter: TrafficObserver | None = None
         self.watched = readable
         """Whether hosts are notified of every step (:meth:`Host.stepped`)."""
         self.follows: type[Message] | None = None
-        self.on_their_way: dict[int, tuple[Question, Message]] = {}
+        self.replies_in_flight: dict[int, tuple[OpenRequest, Message]] = {}
         """Replies of the type ``follows``, until they arrive."""
         self._hosts: list[Host | None] = [None] * len(addresses)
         self._number = {address: number for number, address in enumerate(addresses)}
         self._timeout_us = int(timeout_s * SECOND_US)
-        self._timeouts: deque[tuple[int, int, Question]] = deque()  # of Asks, in order
+        self._timeouts: deque[tuple[int, int, OpenRequest]] = deque()  # of Asks, in order
 
     def place(self, host: Host) -> None:
         """Put a host at the address of its number."""
@@ -345,13 +351,13 @@ class World(VirtualTime):
 
     def _ask(self, host: Host, process: VirtualProcess[Any], ask: Ask) -> None:
         number = self._number[ask.address]
-        request = Question(host, process, number)
+        request = OpenRequest(host, process, number)
         request.ask = ask
         self._start_timeout(request)
         self._send(request, number, ask.message, None)
 
     def _ask_all(self, host: Host, process: VirtualProcess[Any], effect: AskAll) -> None:
-        request = Question(host, process, -1)
+        request = OpenRequest(host, process, -1)
         request.replies, request.missing = {}, set(effect.messages)
         request.enough = effect.enough
         for peer, message in effect.messages.items():
@@ -360,13 +366,13 @@ class World(VirtualTime):
         timeout_us = int(timeout_s * SECOND_US) if effect.messages else 0
         self.at(timeout_us, host, self._time_out, request)
 
-    def _send(self, request: Question, number: int, message: Message, key: Any) -> None:
+    def _send(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
         if self.meter is not None:
             self.meter.request(request.host.sender, message)
-        for delay_us in self.network.fate(request.host.number, number):
+        for delay_us in self.network.draw_delays(request.host.number, number):
             self.at(delay_us, None, self._arrive, request, number, message, key)
 
-    def _arrive(self, request: Question, number: int, message: Message, key: Any) -> None:
+    def _arrive(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
         target, asker = self._hosts[number], request.host
         if target is None or not target.up:
             if target is None or not target.vanished:
@@ -389,7 +395,7 @@ class World(VirtualTime):
             self._reply(request, number, answer, key)  # type: ignore[arg-type]
 
     def _answer_later(
-        self, request: Question, number: int, answering: VirtualProcess[Any], key: Any
+        self, request: OpenRequest, number: int, answering: VirtualProcess[Any], key: Any
     ) -> VirtualProcess[None]:
         answer = yield from answering
         if answer is not None:
@@ -399,22 +405,22 @@ class World(VirtualTime):
             self._reply(request, number, answer, key)
 
     def _reply(
-        self, request: Question, number: int, reply: Message | ClusterError, key: Any
+        self, request: OpenRequest, number: int, reply: Message | ClusterError, key: Any
     ) -> None:
         if self.meter is not None and not isinstance(reply, ClusterError):
             self.meter.reply(reply)
-        for delay_us in self.network.fate(number, request.host.number):
+        for delay_us in self.network.draw_delays(number, request.host.number):
             token = 0
             if self.follows is not None and isinstance(reply, self.follows):
                 token = next(self._age)
-                self.on_their_way[token] = request, reply
+                self.replies_in_flight[token] = request, reply
             self.at(delay_us, request.host, self._receive_reply, request, reply, key, token)
 
     def _receive_reply(
-        self, request: Question, reply: Message | ClusterError, key: Any, token: int
+        self, request: OpenRequest, reply: Message | ClusterError, key: Any, token: int
     ) -> None:
         if token:
-            del self.on_their_way[token]
+            del self.replies_in_flight[token]
         if not request.open:
             return
         replies = request.replies
@@ -429,7 +435,7 @@ class World(VirtualTime):
                 self.trace.note(self.now_us, REPLIED, request.host.number, len(replies))
                 self._resume_asker(request, replies)
 
-    def _resume_asker(self, request: Question, answer: Any) -> None:
+    def _resume_asker(self, request: OpenRequest, answer: Any) -> None:
         request.open = False
         if self.trace.lines is not None and isinstance(answer, ClusterError):
             who = f"{self.name(request.host.number)} → {self.name(request.peer)}"
@@ -439,7 +445,7 @@ class World(VirtualTime):
             answer = refusal(ask, answer)
         self.resume(request.host, request.process, answer)
 
-    def _start_timeout(self, request: Question) -> None:
+    def _start_timeout(self, request: OpenRequest) -> None:
         """Start the timeout of an Ask.
 
         Nearly all are answered long before, and all timeouts are equally long. So only the first
@@ -467,7 +473,7 @@ class World(VirtualTime):
         else:
             self._time_out(request)
 
-    def _time_out(self, request: Question) -> None:
+    def _time_out(self, request: OpenRequest) -> None:
         if not request.open:
             return
         self.trace.note(self.now_us, TIMED_OUT, request.host.number, request.peer)
@@ -507,7 +513,7 @@ class Trace:
         """Count and hash one event; ``kind`` is a number for the event's kind."""
         self.events += 1
         self._noted += (at_us, kind, node, other)
-        if len(self._noted) >= HASHED_TOGETHER:
+        if len(self._noted) >= HASH_BATCH_SIZE:
             self._hash_noted()
 
     def _hash_noted(self) -> None:

@@ -24,21 +24,21 @@ from typing import NoReturn
 import msgspec
 
 from map_reduce.util.environment import set_variables
-from map_reduce.util.machine import MemoryRoom, memory_of
+from map_reduce.util.machine import CgroupMemory, read_process_memory
 from map_reduce.workers.child.preload import is_fork_safe, preload_modules, reseed_generators
-from map_reduce.workers.child.worker import LaunchOptions, die_with, work
-from map_reduce.workers.exit_status import EXIT_NOT_ALONE, EXIT_NOT_BORN
+from map_reduce.workers.child.worker import LaunchOptions, die_with, run_worker
+from map_reduce.workers.exit_status import EXIT_HAS_THREADS, EXIT_START_FAILED
 from map_reduce.workers.forkserver_protocol import (
-    BORN,
     DESCRIPTORS_PER_FORK,
     ENDED,
     FORK,
-    GREEDY,
-    ORDERS_BYTES_MAX,
-    SAID_BYTES_MAX,
+    FORKED,
+    MESSAGE_BYTES_MAX,
+    OOM_KILLED,
+    OPTIONS_BYTES_MAX,
     SERVING,
 )
-from map_reduce.workers.oom_guard import Warden, greediest_of
+from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 from map_reduce.workers.process import signal_group
 from map_reduce.workers.sockets import Socket, receive_descriptors
 
@@ -47,7 +47,7 @@ FORK_PAUSE_S = 0.5
 their pool gives them up."""
 
 
-class _Worker:
+class _ForkedChild:
     """A forked worker, until it is reaped and its slot has closed its handle."""
 
     def __init__(self, pid: int, handle: Socket) -> None:
@@ -67,7 +67,7 @@ class _Worker:
         """Whether its slot still holds the other end. Reads and drops its messages."""
         while True:
             try:
-                if not self.handle.recv(SAID_BYTES_MAX):
+                if not self.handle.recv(MESSAGE_BYTES_MAX):
                     return False
             except BlockingIOError:
                 return True
@@ -82,7 +82,7 @@ class _Worker:
     def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
         self.oom_kill = used_mb, limit_mb
         self.kill()
-        self.send(GREEDY, *self.oom_kill)
+        self.send(OOM_KILLED, *self.oom_kill)
 
     def kill(self) -> None:
         if self._pid:
@@ -100,7 +100,7 @@ class _Worker:
         return True
 
 
-class TemplateProcess:
+class ForkServerLoop:
     """The main loop of a fork server, after it has imported everything."""
 
     def __init__(
@@ -115,11 +115,11 @@ class TemplateProcess:
         self._has_packages = has_packages
         self._lifeline = lifeline
         self._options = options
-        self._workers: set[_Worker] = set()
-        find_largest = partial(greediest_of, idle_bytes=memory_of(os.getpid()))
-        self._oom_guard = Warden(MemoryRoom(), find_largest=find_largest)
+        self._workers: set[_ForkedChild] = set()
+        find_largest = partial(find_largest_worker, idle_bytes=read_process_memory(os.getpid()))
+        self._oom_guard = OomGuard(CgroupMemory(), find_largest=find_largest)
         self._forked_s = 0.0
-        self._by_handle: dict[int, _Worker] = {}  # until their slots close the handles
+        self._by_handle: dict[int, _ForkedChild] = {}  # until their slots close the handles
         self._poller = select.poll()
         self._sigchld_reader, self._sigchld_writer = (
             os.pipe()
@@ -162,7 +162,7 @@ class TemplateProcess:
     def _take_request(self) -> bool:
         """Fork a worker if one is requested. Returns False if the node has closed its end."""
         message, descriptors = receive_descriptors(
-            self._requests, SAID_BYTES_MAX, DESCRIPTORS_PER_FORK
+            self._requests, MESSAGE_BYTES_MAX, DESCRIPTORS_PER_FORK
         )
         if message != FORK:
             return False
@@ -185,8 +185,8 @@ class TemplateProcess:
         if not pid:
             self._become_worker(handle, connection, lifeline, errors)
         self._forked_s = time.monotonic()
-        worker = _Worker(pid, handle)
-        worker.send(BORN, pid)
+        worker = _ForkedChild(pid, handle)
+        worker.send(FORKED, pid)
         self._workers.add(worker)
         self._by_handle[handle.fileno()] = worker
         self._poller.register(handle, select.POLLIN)
@@ -210,13 +210,13 @@ class TemplateProcess:
                 inherited.close()
             if self._has_packages:
                 reseed_generators()
-            work(connection, lifeline, self._options)
+            run_worker(connection, lifeline, self._options)
         except BaseException:  # noqa: BLE001  it must not continue as the fork server
             sys.excepthook(*sys.exc_info())
         finally:
-            os._exit(EXIT_NOT_BORN)
+            os._exit(EXIT_START_FAILED)
 
-    def _handle_kill(self, worker: _Worker) -> None:
+    def _handle_kill(self, worker: _ForkedChild) -> None:
         """Kill the worker: its slot has asked for that, or has closed the handle."""
         worker.kill()
         if not worker.is_wanted():
@@ -233,7 +233,7 @@ class TemplateProcess:
 def _is_silent(handle: Socket) -> bool:
     """Whether neither "kill" nor the end has come before the worker exists."""
     try:
-        handle.recv(SAID_BYTES_MAX)
+        handle.recv(MESSAGE_BYTES_MAX)
     except BlockingIOError:
         return True
     except OSError:
@@ -244,7 +244,7 @@ def _is_silent(handle: Socket) -> bool:
 def _exit_unless_fork_safe() -> None:
     if not is_fork_safe():
         print("it has started threads", file=sys.stderr)
-        os._exit(EXIT_NOT_ALONE)
+        os._exit(EXIT_HAS_THREADS)
 
 
 def main() -> None:
@@ -252,7 +252,7 @@ def main() -> None:
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
     sock = Socket(fileno=requests)
-    setup = sock.recv(ORDERS_BYTES_MAX).decode()
+    setup = sock.recv(OPTIONS_BYTES_MAX).decode()
     if not setup:
         return  # the node has closed its end
     arguments, variables, packages = setup.split("\0")
@@ -261,4 +261,4 @@ def main() -> None:
         preload_modules(packages.split())
         _exit_unless_fork_safe()
     options = LaunchOptions.read(arguments.split("\n"))
-    TemplateProcess(sock, lifeline, options, has_packages=bool(packages)).serve()
+    ForkServerLoop(sock, lifeline, options, has_packages=bool(packages)).serve()

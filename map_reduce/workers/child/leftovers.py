@@ -27,13 +27,13 @@ class Leftovers:
     """Compares a process with its state before its job began."""
 
     def __init__(self) -> None:
-        self._streams = [identity_of(descriptor) for descriptor in range(3)]
+        self._streams = [file_identity(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
 
     def reason_to_recycle(self) -> str:
         """Why the process must be replaced, or "". Called between two tasks."""
         signal.setitimer(signal.ITIMER_REAL, 0)  # otherwise an alarm would go off in the next task
-        if [identity_of(descriptor) for descriptor in range(3)] != self._streams:
+        if [file_identity(descriptor) for descriptor in range(3)] != self._streams:
             return "standard input, output or error was closed or replaced"
         if _lowest_free_descriptor() > self._descriptor + FILES_MAX:
             return f"more than {FILES_MAX} files were left open"
@@ -64,7 +64,7 @@ def _lowest_free_descriptor() -> int:
     return probe
 
 
-def identity_of(descriptor: int) -> tuple[int, int] | None:
+def file_identity(descriptor: int) -> tuple[int, int] | None:
     """The device and inode of the file, or None if the descriptor is closed."""
     try:
         status = os.fstat(descriptor)

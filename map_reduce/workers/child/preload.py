@@ -20,7 +20,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-FORK_WELL = frozenset({"jemalloc_bg_thd"})
+FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 """Names of threads whose library prepares for forks, and starts them again if needed."""
 
 _generators: list[Any] = []
@@ -58,7 +58,7 @@ def is_fork_safe() -> bool:
     if len(threads) == 1:
         return True
     main = str(os.getpid())
-    return all(thread == main or _thread_name(thread) in FORK_WELL for thread in threads)
+    return all(thread == main or _thread_name(thread) in FORK_SAFE_THREADS for thread in threads)
 
 
 def _thread_name(thread: str) -> str:

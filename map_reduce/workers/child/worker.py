@@ -31,22 +31,27 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.error_text import sendable
+from map_reduce.execution.error_text import sanitize_text
 from map_reduce.execution.functions import LoadedFunctions, start_job
-from map_reduce.execution.profiler import LOOK_INTERVAL_S, PROFILE_INTERVAL_S, Profile, Watch
-from map_reduce.execution.progress import Tracker
-from map_reduce.execution.shuffle.memory import MemoryGauge, bound_of
-from map_reduce.execution.work_stealing import LOOK_AFTER_S
+from map_reduce.execution.profiler import (
+    PROFILE_INTERVAL_S,
+    SAMPLE_INTERVAL_S,
+    Profile,
+    UserTimeSampler,
+)
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import MemoryGauge, spill_threshold
+from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.messages.work import Failed, MapOutput, Outcome, ReduceOutput, Rest, Sampled
-from map_reduce.pickling import HERE, arrival
-from map_reduce.util.descriptors import signal_at_end
-from map_reduce.util.gc_pause import frame_of
+from map_reduce.pickling import PROCESS, arrival
+from map_reduce.util.descriptors import signal_on_close
+from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
 from map_reduce.workers import stream_pipes
-from map_reduce.workers.capture import AGAIN, LOADED, LOADS, OutputMarker
-from map_reduce.workers.child.leftovers import Leftovers, identity_of
+from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
+from map_reduce.workers.child.leftovers import Leftovers, file_identity
 from map_reduce.workers.confinement import Limits, confine
-from map_reduce.workers.crashes import escaped
+from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
@@ -60,16 +65,16 @@ from map_reduce.workers.frames import (
     Report,
     Run,
     ToWorker,
-    framed,
-    worker_side,
+    encode_frame,
+    worker_frame_reader,
 )
-from map_reduce.workers.memory_limits import MemoryBound, lower_of
+from map_reduce.workers.interface import output_path, trace_path
+from map_reduce.workers.memory_limits import MemoryBound, lower_limit
 from map_reduce.workers.oom_guard import oom_score_of_workers
-from map_reduce.workers.protocol import note_in, output_in
 from map_reduce.workers.sockets import Socket
-from map_reduce.workers.trace_file import Note, Noted
+from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 
-FIRST_LOOK_S = 1.5 * LOOK_AFTER_S
+FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
 """The watcher first checks an attempt this long after it has arrived."""
 
 FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
@@ -80,7 +85,7 @@ LONG_IMPORT_S = 0.05
 """If loading a job's functions takes more processor time, most of it is spent on imports. Then the
 process reports which modules they were."""
 
-_READER = worker_side()
+_READER = worker_frame_reader()
 """Created at import, and so in the fork server, for all worker processes."""
 
 
@@ -90,7 +95,7 @@ class NodeConnection:
     def __init__(self, sock: Socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
-        self._identity = identity_of(self._number)
+        self._identity = file_identity(self._number)
         self._lock = threading.Lock()
         # A forked child of user code must not keep the connection open after this process has died.
         os.register_at_fork(after_in_child=sock.close)
@@ -100,16 +105,16 @@ class NodeConnection:
 
         That is also the case in a forked child that returns from user code.
         """
-        if identity_of(self._number) != self._identity:
+        if file_identity(self._number) != self._identity:
             os._exit(EXIT_CONNECTION_CLOSED)
 
     def send(self, message: FromWorker) -> None:
         self.check()
         with self._lock:
             try:
-                self.socket.sendall(framed(message))
+                self.socket.sendall(encode_frame(message))
             except OSError:
-                end_group()  # the node is gone
+                kill_own_group()  # the node is gone
 
 
 class WorkerProcess:
@@ -126,8 +131,8 @@ class WorkerProcess:
         # again, in another list: the old entry must not start it.
         self._waiting: dict[int, list[Run]] = {}
         self._running: Run | None = None
-        self._tracker = Tracker()
-        self._watch = Watch(0.0)
+        self._tracker = ProgressTracker()
+        self._watch = UserTimeSampler(0.0)
         self._memory_limit = MemoryBound(0)
         self._main = threading.get_ident()
         self._output = OutputMarker()
@@ -149,7 +154,10 @@ class WorkerProcess:
                 leftovers = Leftovers()
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.profile else None
-            self._tracker, self._watch = Tracker(), Watch(time.monotonic(), profile)
+            self._tracker, self._watch = (
+                ProgressTracker(),
+                UserTimeSampler(time.monotonic(), profile),
+            )
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
             if self._run(run, leftovers):
@@ -161,23 +169,23 @@ class WorkerProcess:
         """Run an attempt. Returns why this process must not be used again, or ""."""
         cpu_s, began_s = time.process_time(), time.monotonic()
         tracker, watch = self._tracker, self._watch
-        tracker.begins_anew = partial(self._output.mark, AGAIN)
-        trace: Note | None = None
+        tracker.on_restart = partial(self._output.mark, RESTARTED)
+        trace: TraceWriter | None = None
         small = bytearray()
-        mb_max = lower_of(run.order.memory_mb_max, self._limits.memory_mb_max)
+        mb_max = lower_limit(run.order.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
-                trace = Note(note_in(run.folder, run.number))
+                trace = TraceWriter(trace_path(run.folder, run.number))
                 tracker.note = _trace_callback(trace)
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
             self._memory_limit = MemoryBound(mb_max)
-            bound = bound_of(mb_max, self._limits.slots)
+            bound = spill_threshold(mb_max, self._limits.slots)
             with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
                         compiled.use_huge_pages(True)
-                    self._output.mark(LOADS)
+                    self._output.mark(LOADING)
                     known = len(sys.modules)
                     try:
                         self._functions = start_job(order, run.local.functions)
@@ -185,15 +193,15 @@ class WorkerProcess:
                         self._output.mark(LOADED)
                         self._stdout_bytes_at_load = self._output.stdout_bytes
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
-                        self._connection.send(Imported(*arrival.imported(known)))
+                        self._connection.send(Imported(*arrival.imported_packages(known)))
                 gauge = MemoryGauge(bound)
-                output = output_in(run.folder, run.number)
+                output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 if watch.profile is not None:
                     watch.profile.begin()
                 outcome, path = run_attempt(*arguments, small)
         except BaseException as error:  # noqa: BLE001  user code can raise anything
-            outcome, path = escaped(error, run.order.attempt, self._node, mb_max), None
+            outcome, path = describe_exception(error, run.order.attempt, self._node, mb_max), None
         self._running = None
         if trace is not None:
             trace.close()
@@ -207,7 +215,7 @@ class WorkerProcess:
             ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
             self._connection.send(ended)
         except ProtocolError as error:
-            failed = escaped(error, run.order.attempt, self._node)
+            failed = describe_exception(error, run.order.attempt, self._node)
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 
@@ -228,27 +236,27 @@ class WorkerProcess:
         try:
             self._listen()
         finally:
-            end_group()
+            kill_own_group()
 
     def _listen(self) -> None:
         """Read messages until the node's end is closed."""
         poller = select.poll()
         poller.register(self._connection.socket, select.POLLIN)
         report_s = time.monotonic()  # when the last report was sent or the last message came
-        wait_s = LOOK_INTERVAL_S
+        wait_s = SAMPLE_INTERVAL_S
         while True:
             busy = self._waiting or self._running
             events = poller.poll(self._memory_limit.pause_s(wait_s) * 1000 if busy else None)
             self._memory_limit.check()
-            wait_s = FIRST_LOOK_S if events else LOOK_INTERVAL_S
+            wait_s = FIRST_CHECK_S if events else SAMPLE_INTERVAL_S
             if self._watch.profile is not None:
                 wait_s = PROFILE_INTERVAL_S
             self._connection.check()
             now_s = time.monotonic()
             tracker, run = self._tracker, self._running  # in this order: never the next attempt's
             if run is not None:
-                self._watch.look(frame_of(self._main), now_s)
-                rest = tracker.extent.give_back(now_s) or self._request_more_reducers(
+                self._watch.sample(get_thread_frame(self._main), now_s)
+                rest = tracker.window.give_back(now_s) or self._request_more_reducers(
                     tracker, now_s
                 )
                 if rest is not None:
@@ -263,7 +271,7 @@ class WorkerProcess:
                 report_s = now_s
                 self._connection.send(_build_report(run, tracker, self._output.position()))
 
-    def _request_more_reducers(self, tracker: Tracker, now_s: float) -> Rest | None:
+    def _request_more_reducers(self, tracker: ProgressTracker, now_s: float) -> Rest | None:
         """Ask for the reduce to start over with more tasks, unless the job prints to standard
         output. Its lines can be results, and other tasks would print them a second time."""
         prints = self._output.stdout_bytes > self._stdout_bytes_at_load
@@ -288,23 +296,23 @@ def _claim(waiting: list[Run]) -> Run | None:
         return None
 
 
-def _build_report(run: Run, tracker: Tracker, written: int) -> Report:
+def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
     try:
-        current = sendable(tracker.current)
+        current = sanitize_text(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
         current = ""
     return Report(run.number, tracker.records, tracker.bytes_in, current, written)
 
 
-def _trace_callback(trace: Note) -> Callable[[str, int, str, str], None]:
+def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
     def write(phase: str, position: int, where: str, record: str) -> None:
-        entry = Noted(phase, position, time.monotonic(), where, record)
+        entry = TraceEntry(phase, position, time.monotonic(), where, record)
         trace.write(entry.text() if phase else "")
 
     return write
 
 
-def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: Watch) -> Outcome:
+def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: UserTimeSampler) -> Outcome:
     """Add the time that the attempt took, if the outcome has counts."""
     if isinstance(outcome, MapOutput | ReduceOutput):
         counts = msgspec.structs.replace(
@@ -316,7 +324,7 @@ def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: Watch) -> 
         )
         outcome = msgspec.structs.replace(outcome, counts=counts)
         if watch.profile is not None:
-            tally = msgspec.structs.replace(outcome.tally, stacks=watch.profile.told())
+            tally = msgspec.structs.replace(outcome.tally, stacks=watch.profile.top_stacks())
             outcome = msgspec.structs.replace(outcome, tally=tally)
     return outcome
 
@@ -331,7 +339,7 @@ def _flush() -> str:
     return ""
 
 
-def end_group() -> None:
+def kill_own_group() -> None:
     """Kill this process and all others in its group."""
     os.killpg(os.getpgrp(), signal.SIGKILL)
 
@@ -339,7 +347,7 @@ def end_group() -> None:
 def die_with(lifeline: int) -> None:
     """Make the kernel kill this process group when the node, the only writer of this pipe, is gone.
     Nothing is ever written to it."""
-    signal_at_end(lifeline, signal.SIGKILL, -os.getpgrp())
+    signal_on_close(lifeline, signal.SIGKILL, -os.getpgrp())
 
 
 def _raise_oom_score() -> None:
@@ -366,9 +374,9 @@ class LaunchOptions(NamedTuple):
         return cls(node, int(niceness), Limits(*map(int, limits)))
 
 
-def work(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
+def run_worker(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
     """Run as a worker process for the node at the other end of these two descriptors."""
-    HERE.be_a_worker()
+    PROCESS.become_worker()
     del sys.argv[1:]
     die_with(lifeline)
     _raise_oom_score()
@@ -386,4 +394,4 @@ def work(connection: int, lifeline: int, options: LaunchOptions) -> NoReturn:
 def main() -> None:
     """Start a worker process with its own interpreter."""
     connection, lifeline, *options = sys.argv[1:]
-    work(int(connection), int(lifeline), LaunchOptions.read(options))
+    run_worker(int(connection), int(lifeline), LaunchOptions.read(options))

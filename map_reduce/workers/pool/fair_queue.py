@@ -13,9 +13,9 @@ from collections.abc import Callable
 
 import msgspec
 
-from map_reduce.workers.protocol import Assignment, JobKey
+from map_reduce.workers.interface import Assignment, JobKey
 
-TURN_S = 0.05
+TIME_SLICE_S = 0.05
 """How much more time than others a job can use, divided by its weight, before a slot changes to
 another job: that needs another process."""
 
@@ -117,7 +117,7 @@ class FairQueue:
             return share
         other = self._next_share(now_s)
         assert other is not None
-        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > TURN_S
+        has_used_its_slice = self._used_s(share, now_s) - self._used_s(other, now_s) > TIME_SLICE_S
         return None if has_used_its_slice else share
 
     def _next_share(self, now_s: float) -> _Share | None:

@@ -33,22 +33,22 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from map_reduce.util.descriptors import signal_at_end
+from map_reduce.util.descriptors import signal_on_close
 from map_reduce.workers.forkserver_protocol import (
-    BORN,
     ENDED,
     FORK,
-    GREEDY,
+    FORKED,
     KILL,
-    ORDERS_BYTES_MAX,
-    SAID_BYTES_MAX,
+    MESSAGE_BYTES_MAX,
+    OOM_KILLED,
+    OPTIONS_BYTES_MAX,
     SERVING,
 )
-from map_reduce.workers.interpreter import Beginning, inherited
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.interpreter import PrestartedInterpreter, inherited_state
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.sockets import Socket, message_pair, send_descriptors
 
-BIRTH_WAIT_S = 20.0
+FORK_WAIT_S = 20.0
 
 IMPORT_WAIT_S = 600.0
 """How long a process can take to start while its fork server still imports packages."""
@@ -56,7 +56,7 @@ IMPORT_WAIT_S = 600.0
 ERROR_BYTES_MAX = 2000
 
 
-class Template:
+class ForkServer:
     """The node's handle of one fork server. Safe to use from many threads.
 
     Args:
@@ -69,12 +69,12 @@ class Template:
 
     def __init__(
         self,
-        launch: Launch,
-        prestarted: Beginning | None = None,
+        launch: LaunchSettings,
+        prestarted: PrestartedInterpreter | None = None,
         packages: Sequence[str] = (),
         variables: Mapping[str, str | None] | None = None,
     ) -> None:
-        origin, environment, as_user = inherited(), launch.environment(), launch.as_user()
+        origin, environment, as_user = inherited_state(), launch.environment(), launch.as_user()
         if packages and variables is None:
             environment = {**os.environ, **environment}
         self._packages = frozenset(packages)
@@ -82,7 +82,7 @@ class Template:
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
             prestarted = None
-        self._process = prestarted or Beginning(origin, environment, as_user)
+        self._process = prestarted or PrestartedInterpreter(origin, environment, as_user)
         self._requests = self._process.requests
         self._lock = threading.Lock()
         self.users = 0
@@ -90,14 +90,14 @@ class Template:
         with contextlib.suppress(OSError):  # it has ended, and its status will show that
             encoded = msgspec.json.encode(variables or {}).decode()
             options = "\n".join(launch.arguments()), encoded, " ".join(packages)
-            self._requests.send("\0".join(options).encode()[:ORDERS_BYTES_MAX])
+            self._requests.send("\0".join(options).encode()[:OPTIONS_BYTES_MAX])
 
     def is_fresh(self) -> bool:
         """Whether an interpreter started now would inherit the same state, and import the same
         packages."""
         if self._packages and self._installed != _installed_at():
             return False
-        return self._process.origin == inherited()
+        return self._process.origin == inherited_state()
 
     def has(self, names: Iterable[str]) -> bool:
         """Whether it has preloaded these modules."""
@@ -118,7 +118,7 @@ class Template:
         with self._lock:
             if not self._process.last_message:
                 with contextlib.suppress(OSError):
-                    self._process.last_message = self._requests.recv(SAID_BYTES_MAX)
+                    self._process.last_message = self._requests.recv(MESSAGE_BYTES_MAX)
             return self._process.last_message == SERVING
 
     @property
@@ -132,7 +132,7 @@ class Template:
         with self._lock:
             return self._process.await_end()
 
-    def fork(self, connection: int, lifeline: int, errors: int) -> Forked:
+    def fork(self, connection: int, lifeline: int, errors: int) -> ForkedProcess:
         """Request a worker process with these descriptors. It starts some time later.
 
         Raises:
@@ -144,7 +144,7 @@ class Template:
             descriptors = [server_end.fileno(), connection, lifeline, errors]
             send_descriptors(self._requests, FORK, descriptors)
             undo.pop_all()
-        return Forked(self, handle)
+        return ForkedProcess(self, handle)
 
     def error_output(self) -> str:
         """The end of its error output."""
@@ -171,10 +171,10 @@ def _installed_at() -> tuple[int, ...]:
     return tuple(os.stat(folder).st_mtime_ns for folder in folders)
 
 
-class Forked:
+class ForkedProcess:
     """A worker process requested from a fork server (a ``SpawnedProcess``). Used by one thread."""
 
-    def __init__(self, fork_server: Template, handle: Socket) -> None:
+    def __init__(self, fork_server: ForkServer, handle: Socket) -> None:
         self._fork_server = fork_server
         self._handle = handle
         handle.setblocking(False)
@@ -193,16 +193,16 @@ class Forked:
         # The fork server can end while it has paused the worker (``workers/oom_guard.py``).
         if pid := self.pid:
             with contextlib.suppress(ProcessLookupError):  # the worker has just ended
-                signal_at_end(self._handle.fileno(), signal.SIGCONT, -pid)
+                signal_on_close(self._handle.fileno(), signal.SIGCONT, -pid)
 
     @property
-    def fork_server(self) -> Template:
+    def fork_server(self) -> ForkServer:
         return self._fork_server
 
     @property
     def is_overdue(self) -> bool:
         """Whether the fork server has not forked it for too long, even if it still runs."""
-        wait_s = IMPORT_WAIT_S if self._fork_server.is_importing else BIRTH_WAIT_S
+        wait_s = IMPORT_WAIT_S if self._fork_server.is_importing else FORK_WAIT_S
         return not self.pid and time.monotonic() - self._requested_s > wait_s
 
     def has_ended(self, within_s: float) -> bool:
@@ -238,14 +238,14 @@ class Forked:
         """Read the fork server's messages about this worker."""
         while not self._lost:
             try:
-                message = self._handle.recv(SAID_BYTES_MAX)
+                message = self._handle.recv(MESSAGE_BYTES_MAX)
             except BlockingIOError:
                 return
             except OSError:  # closed at either end
                 message = b""
-            if message.startswith(BORN):
+            if message.startswith(FORKED):
                 self._pid = int(message[1:])
-            elif message.startswith(GREEDY):
+            elif message.startswith(OOM_KILLED):
                 self.oom_kill = tuple(map(int, message[1:].split()))
             elif message.startswith(ENDED):
                 self._status = int(message[1:])

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from map_reduce.errors import ProtocolError
 from map_reduce.util.scratch import remove, unnamed_file
-from map_reduce.workers.capture import stdout_in
-from map_reduce.workers.exit_status import exit_in_words, greedy_in_words
+from map_reduce.workers.capture import stdout_path
+from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
     FromWorker,
     Imported,
@@ -19,28 +19,28 @@ from map_reduce.workers.frames import (
     Recall,
     Recalled,
     ToWorker,
-    daemon_side,
-    framed,
+    encode_frame,
+    node_frame_reader,
 )
-from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, Forked
+from map_reduce.workers.interface import Assignment, JobKey
+from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX, ForkedProcess
 from map_reduce.workers.pool.output_reader import OutputReader
-from map_reduce.workers.pool.spawner import Births
-from map_reduce.workers.protocol import Assignment, JobKey
+from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.sockets import stream_pair, until_hangup
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
-HOW_IS_UNKNOWN = "ended; its exit status is unknown, because its parent process has ended too"
+UNKNOWN_EXIT = "ended; its exit status is unknown, because its parent process has ended too"
 
 
-class Child:
+class WorkerHandle:
     """The node's handle of one worker process.
 
     Raises:
         OSError: the process cannot be started.
     """
 
-    def __init__(self, spawner: Births, imports: bytes = b"") -> None:
+    def __init__(self, spawner: WorkerSpawner, imports: bytes = b"") -> None:
         self.job: JobKey | None = None
         """The job whose functions it runs: that of its first attempt."""
         self.job_is_over = False
@@ -59,7 +59,7 @@ class Child:
         self._spawner = spawner
         self._folder: Path | None = None
         self._fault = ""
-        self._reader = daemon_side()
+        self._reader = node_frame_reader()
         self._outgoing = bytearray()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self._output_file = undo.enter_context(unnamed_file(spawner.launch.scratch))
@@ -83,7 +83,7 @@ class Child:
     @property
     def awaits_packages(self) -> bool:
         """Whether it starts only when packages are imported."""
-        return isinstance(self._process, Forked) and self._process.fork_server.is_importing
+        return isinstance(self._process, ForkedProcess) and self._process.fork_server.is_importing
 
     def is_fresh_for(self, job: JobKey) -> bool:
         """Whether a process started now for the job would inherit the same state."""
@@ -102,7 +102,7 @@ class Child:
             self._folder = folder
             self.output.create_stdout(folder)
             if launch.user is not None:
-                launch.user.give(stdout_in(folder))
+                launch.user.give(stdout_path(folder))
                 launch.user.give(folder)
         return self._folder
 
@@ -112,7 +112,7 @@ class Child:
         Raises:
             ProtocolError: the message is too long.
         """
-        self._outgoing += framed(message)
+        self._outgoing += encode_frame(message)
         self.recalling = self.recalling or isinstance(message, Recall)
         self._send_more()
 
@@ -198,10 +198,10 @@ class Child:
         if by_itself and status is not None:
             self.killed = status == -signal.SIGKILL
             if process.oom_kill:
-                return greedy_in_words(*process.oom_kill)
-            return exit_in_words(status)
+                return describe_oom_kill(*process.oom_kill)
+            return describe_exit(status)
         if self.closed and status is None:
-            return HOW_IS_UNKNOWN
+            return UNKNOWN_EXIT
         return self._fault or "stopped by its node"
 
     def _await_hangup(self) -> None:

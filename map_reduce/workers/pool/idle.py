@@ -24,53 +24,53 @@ import resource
 import threading
 import time
 
-from map_reduce.util.lazy import Log
-from map_reduce.util.machine import MemoryRoom, is_crowded
-from map_reduce.workers.pool.handle import Child
-from map_reduce.workers.pool.spawner import Births
-from map_reduce.workers.protocol import JobKey
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.machine import CgroupMemory, is_memory_tight
+from map_reduce.workers.interface import JobKey
+from map_reduce.workers.pool.handle import WorkerHandle
+from map_reduce.workers.pool.spawner import WorkerSpawner
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-OF_JOBS_MAX = 8
+ASSIGNED_PER_SLOT_MAX = 8
 """For each slot, how many processes can wait for more attempts of their jobs. The one that has
 waited longest is ended first."""
 
-OF_JOBS_SMALL_NODE_MAX = 96
+ASSIGNED_SMALL_NODE_MAX = 96
 """A node with few slots keeps up to this many, so that dozens of long jobs can take turns."""
 
 DESCRIPTORS_PER_IDLE_PROCESS = 20
 """A process needs five of its node's descriptors, and idle ones can use a quarter of them."""
 
-CROWDED_LOOK_S = 0.2
+MEMORY_CHECK_S = 0.2
 """How often to check, while processes wait for attempts of their jobs, whether there is enough
 memory left for them."""
 
 IDLE_S_MAX = 60.0
 """How long a process waits for its job. The job may be over without this node knowing it."""
 
-REST_S = 0.05
+REFILL_DELAY_S = 0.05
 """After a spare process was taken, the next one is started this much later. So the job has the
 processors for itself, and a short script is over by then."""
 
-SOON_S = 1.0
+BURST_S = 1.0
 """If two are taken within this time, more jobs will probably follow: the next starts at once. But
 not while several slots are at work and none is free: it would only slow them down."""
 
-BREATH_S = 0.005
+SHORT_REFILL_DELAY_S = 0.005
 """After a slot has returned a process, the next one is started this much later. The client has its
 answer by then, and a script may be over. If several slots were at work and none was free, the pause
-is ``REST_S``: their job probably has more for them."""
+is ``REFILL_DELAY_S``: their job probably has more for them."""
 
 
 def idle_processes_max(slots: int) -> int:
     """How many processes can wait for more attempts of their jobs."""
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     affordable = descriptors // DESCRIPTORS_PER_IDLE_PROCESS
-    return max(OF_JOBS_MAX * slots, min(OF_JOBS_SMALL_NODE_MAX, affordable))
+    return max(ASSIGNED_PER_SLOT_MAX * slots, min(ASSIGNED_SMALL_NODE_MAX, affordable))
 
 
-class Reserve:
+class IdleWorkers:
     """The worker processes without an attempt. Call methods with the pool's lock held, unless they
     say otherwise.
 
@@ -81,16 +81,18 @@ class Reserve:
             use at the same time.
     """
 
-    def __init__(self, spawner: Births, lock: threading.Lock, *, slots: int, spares: int) -> None:
+    def __init__(
+        self, spawner: WorkerSpawner, lock: threading.Lock, *, slots: int, spares: int
+    ) -> None:
         self._spawner = spawner
         self._changed = threading.Condition(lock)
         self._arrived = threading.Condition(lock)  # a spare one has come, or will not come
         self._slots = slots
         self._assigned_max = idle_processes_max(slots)
-        self._spares: list[Child] = []
-        self._assigned: list[Child] = []  # sorted: the longest wait first
-        self._retiring: list[Child] = []
-        self._in_use: set[Child] = set()
+        self._spares: list[WorkerHandle] = []
+        self._assigned: list[WorkerHandle] = []  # sorted: the longest wait first
+        self._retiring: list[WorkerHandle] = []
+        self._in_use: set[WorkerHandle] = set()
         self._spares_wanted = spares
         self._spares_starting = 0  # spare ones that the thread is about to start
         self._refill_s = 0.0  # when to start spare ones if some are missing
@@ -101,7 +103,7 @@ class Reserve:
         )
         self._thread.start()
 
-    def take(self, job: JobKey) -> Child | None:
+    def take(self, job: JobKey) -> WorkerHandle | None:
         """Take a process for an attempt of this job: one of the job's own, else a spare one, else
         None. A spare one may still be starting, or have failed to start."""
         worker = self._take_assigned(job)
@@ -111,7 +113,7 @@ class Reserve:
             self._assign(worker, job)
         return worker
 
-    def start(self, job: JobKey) -> Child:
+    def start(self, job: JobKey) -> WorkerHandle:
         """Start a process for an attempt of this job, or take one that is being started: another
         would have to wait for it. Call without the lock.
 
@@ -123,12 +125,12 @@ class Reserve:
             if (worker := self.take(job)) is not None:
                 return worker
         self._free_memory()
-        worker = Child(self._spawner, job.imports)
+        worker = WorkerHandle(self._spawner, job.imports)
         with self._changed:
             self._assign(worker, job)
         return worker
 
-    def give_back(self, worker: Child) -> None:
+    def give_back(self, worker: WorkerHandle) -> None:
         """Take a process back that has no attempt at present. Its job may have more."""
         if worker.job_is_over:
             self.discard(worker)
@@ -139,14 +141,14 @@ class Reserve:
         if len(self._assigned) > self._assigned_max:
             self._retiring.append(self._assigned.pop(0))
 
-    def discard(self, worker: Child) -> None:
+    def discard(self, worker: WorkerHandle) -> None:
         """Take a process back that must not be used again."""
         self.has_ended(worker)
         self._retiring.append(worker)
 
-    def has_ended(self, worker: Child) -> None:
+    def has_ended(self, worker: WorkerHandle) -> None:
         """Note that a slot has no process any more."""
-        pause_s = REST_S if self._is_full() else BREATH_S
+        pause_s = REFILL_DELAY_S if self._is_full() else SHORT_REFILL_DELAY_S
         self._in_use.discard(worker)
         self._refill_s = max(self._refill_s, time.monotonic() + pause_s)
         self._changed.notify()
@@ -180,7 +182,7 @@ class Reserve:
         for worker in (*self._spares, *self._assigned, *self._retiring, *self._in_use):
             worker.disown()
 
-    def _take_assigned(self, job: JobKey) -> Child | None:
+    def _take_assigned(self, job: JobKey) -> WorkerHandle | None:
         for worker in reversed(self._assigned):
             if worker.job == job:
                 self._assigned.remove(worker)
@@ -190,7 +192,7 @@ class Reserve:
                 return self._take_assigned(job)
         return None
 
-    def _take_spare(self, job: JobKey) -> Child | None:
+    def _take_spare(self, job: JobKey) -> WorkerHandle | None:
         while self._spares:
             worker = self._spares.pop(0)  # the one most likely to be ready
             if not worker.is_fresh_for(job):
@@ -201,28 +203,28 @@ class Reserve:
                 self._retire_dead(worker)
         return None
 
-    def _retire_dead(self, worker: Child) -> None:
+    def _retire_dead(self, worker: WorkerHandle) -> None:
         log.warning("worker process %d ended while it waited for work", worker.pid)
         self._retiring.append(worker)
 
-    def _assign(self, worker: Child, job: JobKey) -> None:
+    def _assign(self, worker: WorkerHandle, job: JobKey) -> None:
         self._in_use.add(worker)
         self._spares_wanted = max(self._spares_wanted, len(self._in_use))
         if worker.job is None:
             worker.job = job
             now_s = time.monotonic()
-            rest_s = REST_S if now_s - self._taken_s > SOON_S else 0.0
+            rest_s = REFILL_DELAY_S if now_s - self._taken_s > BURST_S else 0.0
             self._taken_s, self._refill_s = now_s, now_s + rest_s
             self._changed.notify()
 
     @functools.cached_property
-    def _room(self) -> MemoryRoom:
-        return MemoryRoom()
+    def _room(self) -> CgroupMemory:
+        return CgroupMemory()
 
     def _free_memory(self) -> None:
         """While little memory is left, end processes without work: those that wait for their jobs
         first, the longest wait before others. Call without the lock."""
-        while (self._assigned or self._spares) and is_crowded(self._room):
+        while (self._assigned or self._spares) and is_memory_tight(self._room):
             with self._changed:
                 waiting = self._assigned or self._spares
                 retiring = waiting[:1]
@@ -235,7 +237,7 @@ class Reserve:
         """Whether a process has waited for its job for a moment. Looking at the memory takes
         longer than a short script has left then."""
         waiting = self._assigned[:1]
-        return bool(waiting) and time.monotonic() - waiting[0].idle_since_s >= CROWDED_LOOK_S
+        return bool(waiting) and time.monotonic() - waiting[0].idle_since_s >= MEMORY_CHECK_S
 
     def _run(self) -> None:
         closing = False
@@ -266,7 +268,7 @@ class Reserve:
         until_s = min(self._refill_at_s(), self._idle_until_s())
         pause_s = max(0.0, until_s - time.monotonic())
         if self._assigned:
-            return min(CROWDED_LOOK_S, pause_s)
+            return min(MEMORY_CHECK_S, pause_s)
         return None if pause_s == math.inf else pause_s
 
     def _refill_at_s(self) -> float:
@@ -281,7 +283,7 @@ class Reserve:
         """When the next process will have waited too long for its job."""
         return self._assigned[0].idle_since_s + IDLE_S_MAX if self._assigned else math.inf
 
-    def _take_retiring(self) -> list[Child]:
+    def _take_retiring(self) -> list[WorkerHandle]:
         retiring, self._retiring = self._retiring, []
         if self._closing:
             retiring += self._spares + self._assigned
@@ -292,10 +294,10 @@ class Reserve:
 
     def _start_spares(self) -> None:
         while self._spares_starting:
-            if self._in_use and is_crowded(self._room):
+            if self._in_use and is_memory_tight(self._room):
                 return
             try:
-                worker = Child(self._spawner)
+                worker = WorkerHandle(self._spawner)
             except OSError as error:  # an attempt that cannot start one reports it
                 log.info("no spare worker process could be started: %s", error)
                 return

@@ -8,22 +8,22 @@ import threading
 import time
 from typing import Any
 
-from map_reduce.workers.interpreter import inherited, start_interpreter
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.interpreter import inherited_state, start_interpreter
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.process import signal_group
 
 
-class Interpreter:
+class InterpreterProcess:
     """A worker process with its own interpreter.
 
     Raises:
         OSError: the process cannot be started.
     """
 
-    def __init__(self, launch: Launch, connection: int, lifeline: int, errors: Any) -> None:
+    def __init__(self, launch: LaunchSettings, connection: int, lifeline: int, errors: Any) -> None:
         self.oom_kill: tuple[int, ...] = ()
         self._reaping = threading.Lock()
-        self._origin = inherited()
+        self._origin = inherited_state()
         self._popen = start_interpreter(
             "worker",
             (connection, lifeline),
@@ -35,7 +35,7 @@ class Interpreter:
 
     def is_fresh(self) -> bool:
         """Whether an interpreter started now would inherit the same state."""
-        return self._origin == inherited()
+        return self._origin == inherited_state()
 
     @property
     def pid(self) -> int:

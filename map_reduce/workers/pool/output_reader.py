@@ -10,7 +10,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from map_reduce.messages.work import StartAttempt, WholeWork, WrittenLine
-from map_reduce.workers.capture import EVERYTHING, LOADS, MARK_BYTES, MARK_PATTERN, ORDER, stdout_in
+from map_reduce.workers.capture import (
+    EVERYTHING,
+    LOADING,
+    MARK_BYTES,
+    MARK_PATTERN,
+    ORDER,
+    stdout_path,
+)
 
 CHUNK_BYTES = 1 << 20
 
@@ -61,7 +68,7 @@ class OutputReader:
 
     def create_stdout(self, folder: Path) -> None:
         """Create the file for standard output. Raises OSError."""
-        file = os.open(stdout_in(folder), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        file = os.open(stdout_path(folder), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         self._stdout = _Stream(file, is_output=True)
 
     def close(self) -> None:
@@ -105,7 +112,7 @@ class OutputReader:
                 yield from self._read_stdout(int.from_bytes(mark[2], "big"), order)
                 if mark[1] != ORDER:
                     yield from self._flush_incomplete(order)
-                    self._loading = mark[1] == LOADS
+                    self._loading = mark[1] == LOADING
                 start = mark.end()
             end = max(start, len(data) - MARK_BYTES + 1)
             yield from self._split(self._stderr, data[start:end], order)

@@ -29,15 +29,15 @@ from pathlib import Path
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import Outcome, Rest, Running, WrittenLine
-from map_reduce.util.lazy import Log
-from map_reduce.util.machine import memory_of
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.machine import read_process_memory
+from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
-from map_reduce.workers.pool.idle import Reserve
+from map_reduce.workers.pool.idle import IdleWorkers
 from map_reduce.workers.pool.slot import Slot
-from map_reduce.workers.pool.spawner import Births
-from map_reduce.workers.protocol import Assignment, Made, matches
+from map_reduce.workers.pool.spawner import WorkerSpawner
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 JOIN_WAIT_S = 10.0
 
 CHECKS_MAX = 4
@@ -58,7 +58,7 @@ class ProcessWorkerPool:
     def __init__(
         self,
         slots: int,
-        spawner: Births,
+        spawner: WorkerSpawner,
         *,
         tasks_per_worker_max: int,
         warm: int = 1,
@@ -70,14 +70,14 @@ class ProcessWorkerPool:
         self._closed = False
         self._spawner = spawner
         self._attempts_max = tasks_per_worker_max
-        self._idle = Reserve(spawner, self._lock, slots=slots, spares=warm)
+        self._idle = IdleWorkers(spawner, self._lock, slots=slots, spares=warm)
         self._tasks = _SlotGroup("slot", slots)
         self._checks = _SlotGroup("check", CHECKS_MAX)
         os.register_at_fork(after_in_child=_disown_after_fork(self))
 
     def submit(self, task: Assignment) -> None:
         """Run an attempt when a slot is free; see
-        :class:`map_reduce.workers.protocol.WorkerPool`."""
+        :class:`map_reduce.workers.interface.WorkerPool`."""
         with self._lock:
             if self._closed:
                 raise Refused("the node is stopping and accepts no more tasks")
@@ -162,7 +162,7 @@ class ProcessWorkerPool:
                 if slot.task is not None and not slot.task.stopped
             ]
         return tuple(
-            Running(attempt, records, bytes_in, 0 if pid is None else memory_of(pid))
+            Running(attempt, records, bytes_in, 0 if pid is None else read_process_memory(pid))
             for attempt, records, bytes_in, pid in running
         )
 
@@ -217,7 +217,7 @@ class ProcessWorkerPool:
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
-    def _finished(self, task: Assignment, outcome: Outcome | None, output: Made) -> None:
+    def _finished(self, task: Assignment, outcome: Outcome | None, output: OutputData) -> None:
         """Called by a slot's thread, without its lock."""
         if outcome is None:
             return

@@ -29,7 +29,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
-from map_reduce.util.lazy import Late, Log
+from map_reduce.util.lazy import LazyLogger, LazyModule
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
@@ -41,21 +41,21 @@ from map_reduce.workers.frames import (
     Report,
     Run,
 )
-from map_reduce.workers.launch import Launch
+from map_reduce.workers.interface import Assignment, OutputData, output_path, trace_path
+from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.forkserver_client import IMPORT_WAIT_S
-from map_reduce.workers.pool.handle import Child
-from map_reduce.workers.pool.idle import Reserve
-from map_reduce.workers.protocol import Assignment, Made, note_in, output_in
+from map_reduce.workers.pool.handle import WorkerHandle
+from map_reduce.workers.pool.idle import IdleWorkers
 
 if TYPE_CHECKING:
     from map_reduce.workers import crashes, trace_file
 else:  # only for attempts that fail
-    crashes = Late("map_reduce.workers.crashes")
-    trace_file = Late("map_reduce.workers.trace_file")
+    crashes = LazyModule("map_reduce.workers.crashes")
+    trace_file = LazyModule("map_reduce.workers.trace_file")
 
 
-class Doorbell:
+class WakeupPipe:
     """A pipe that wakes a thread from its poll. :meth:`wake` never waits."""
 
     def __init__(self) -> None:
@@ -79,21 +79,21 @@ class Doorbell:
         os.close(self._write_end)
 
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
 START_TRIES = 3
 START_WAIT_S = 60.0
 
-BRISK_S = 0.02
+FAST_ATTEMPT_S = 0.02
 """After an attempt shorter than this, the process can get its next attempts ahead."""
 
-LONG_S = 0.05
+SLOW_ATTEMPT_S = 0.05
 """If an attempt takes longer than this, no other waits behind it."""
 
 LAST_CHARACTERS_MAX = 2000
 """How much of an attempt's output is added to the message of its failure."""
 
-Finished = Callable[[Assignment, Outcome | None, Made], None]
+Finished = Callable[[Assignment, Outcome | None, OutputData], None]
 """Called by a slot's thread when an attempt is over. The outcome is None if it was stopped."""
 
 
@@ -119,8 +119,8 @@ class Slot:
     def __init__(
         self,
         name: str,
-        launch: Launch,
-        idle: Reserve,
+        launch: LaunchSettings,
+        idle: IdleWorkers,
         *,
         lock: threading.Lock,
         queue: FairQueue,
@@ -145,9 +145,9 @@ class Slot:
         self._attempts_max = attempts_max
         self._backlog_min = backlog_min
         self._sent_ahead: Assignment | None = None  # the attempt that the process got ahead
-        self._wakeup = Doorbell()
-        self._worker: Child | None = None
-        self._polled: tuple[Child | None, bool] = (None, False)  # and whether it gets data
+        self._wakeup = WakeupPipe()
+        self._worker: WorkerHandle | None = None
+        self._polled: tuple[WorkerHandle | None, bool] = (None, False)  # and whether it gets data
         self._poller = self._poller_for(None)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -197,7 +197,7 @@ class Slot:
         self._finished(task, outcome, output)
         return True
 
-    def _attempt(self, task: Assignment) -> tuple[Outcome | None, Made]:
+    def _attempt(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
         """Run the task and return its outcome, or None if it was stopped or the pool closes."""
         try:
             if task is self._sent_ahead:
@@ -213,7 +213,7 @@ class Slot:
             return self._supervise(task)
         except Exception as error:  # noqa: BLE001  the attempt needs an outcome
             self._end_worker()
-            return crashes.escaped(error, task.order.attempt, self._launch.node), None
+            return crashes.describe_exception(error, task.order.attempt, self._launch.node), None
 
     def _send_run(self, task: Assignment) -> None:
         """Send the task to the process, which is ready, to run now or next."""
@@ -264,7 +264,7 @@ class Slot:
                 self._requeue(ahead)
         return False
 
-    def _supervise(self, task: Assignment) -> tuple[Outcome | None, Made]:
+    def _supervise(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
         """Supervise a task that the process has got, until it ends."""
         worker = self._worker
         assert worker is not None
@@ -277,7 +277,7 @@ class Slot:
         while True:
             until_s = deadline_s
             if self._sent_ahead is not None and not worker.recalling:
-                until_s = min(deadline_s, began_s + LONG_S)
+                until_s = min(deadline_s, began_s + SLOW_ATTEMPT_S)
             message = self._next_message(until_s - time.monotonic())
             if isinstance(message, Ended):
                 if message.number != task.number:
@@ -286,10 +286,10 @@ class Slot:
                         f"{task.number}"
                     )
                 self._read_output(task, message.written, last=True)
-                worker.was_fast = time.monotonic() - began_s < BRISK_S
+                worker.was_fast = time.monotonic() - began_s < FAST_ATTEMPT_S
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
-                    note_in(folder, task.number).unlink(missing_ok=True)
+                    trace_path(folder, task.number).unlink(missing_ok=True)
                 self._recycle_after(task, message)
                 return message.outcome, output
             if isinstance(message, Report):
@@ -308,11 +308,11 @@ class Slot:
                     self._send_run(task)
                     began_s = time.monotonic()
                     deadline_s = began_s + task.order.timeout_s
-                if is_late and time.monotonic() - began_s < LONG_S:
+                if is_late and time.monotonic() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
             if worker.inbox:
                 continue
-            self._recall(is_long=time.monotonic() - began_s >= LONG_S)
+            self._recall(is_long=time.monotonic() - began_s >= SLOW_ATTEMPT_S)
             if self._is_unwanted(task):
                 worker.kill()
                 self._read_output(task, EVERYTHING, last=True)
@@ -322,7 +322,7 @@ class Slot:
                 position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
                 cause_of_exit = self._end_worker()
-                return crashes.died(
+                return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
             if time.monotonic() >= deadline_s:
@@ -331,7 +331,9 @@ class Slot:
                 worker.kill()  # or reading might never catch up with its output
                 self._read_output(task, EVERYTHING, last=True)
                 self._end_worker()
-                return crashes.timed_out(task.order, self._launch.node, position, now_s), None
+                return crashes.describe_timeout(
+                    task.order, self._launch.node, position, now_s
+                ), None
 
     def _read_output(self, task: Assignment, upto: int, *, last: bool = False) -> None:
         """Pass on what user code has printed in this attempt."""
@@ -340,16 +342,16 @@ class Slot:
             task.last_lines.extend(line.text for line in lines)
             self._wrote(task, lines)
 
-    def _deliver(self, task: Assignment, ended: Ended, folder: Path) -> Made:
+    def _deliver(self, task: Assignment, ended: Ended, folder: Path) -> OutputData:
         """Move the complete output out of the process's reach."""
         if ended.small is not None:
             return ended.small
         if not ended.output:
             if isinstance(ended.outcome, Failed):
-                output_in(folder, task.number).unlink(missing_ok=True)
+                output_path(folder, task.number).unlink(missing_ok=True)
             return None
         path = task.delivery(self._launch.scratch)
-        os.replace(output_in(folder, task.number), path)
+        os.replace(output_path(folder, task.number), path)
         if self._launch.user is not None:
             self._launch.user.take_back(path)
         return path
@@ -388,7 +390,7 @@ class Slot:
         if worker is not None and ready:
             worker.pump()
 
-    def _poller_for(self, worker: Child | None) -> select.poll:
+    def _poller_for(self, worker: WorkerHandle | None) -> select.poll:
         poller = select.poll()
         poller.register(self._wakeup, select.POLLIN)
         if worker is not None:
@@ -416,7 +418,7 @@ class Slot:
             late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "
             reason = late + worker.startup_output()
             reason += f" ({self._end_worker()})"
-        return crashes.not_started(task.order, self._launch.node, START_TRIES, reason)
+        return crashes.describe_start_failure(task.order, self._launch.node, START_TRIES, reason)
 
     @property
     def pid(self) -> int | None:
@@ -424,7 +426,7 @@ class Slot:
         worker = self._worker
         return None if worker is None else worker.pid
 
-    def _take_worker(self, task: Assignment) -> Child:
+    def _take_worker(self, task: Assignment) -> WorkerHandle:
         with self._lock:
             self._worker = self._idle.take(task.job)
         if self._worker is None:
@@ -472,5 +474,5 @@ def _poll_timeout_ms(timeout_s: float) -> int:
 
 
 def _last_position(task: Assignment, folder: Path) -> crashes.AttemptPosition:
-    entry = trace_file.Noted.parse(trace_file.read_note(note_in(folder, task.number)))
+    entry = trace_file.TraceEntry.parse(trace_file.read_trace(trace_path(folder, task.number)))
     return crashes.AttemptPosition(entry, task.current, task.records)

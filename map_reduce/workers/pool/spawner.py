@@ -23,26 +23,26 @@ import sys
 import threading
 from collections.abc import Sequence
 
-from map_reduce.util.lazy import Log
-from map_reduce.util.machine import MemoryRoom, memory_of
-from map_reduce.workers.exit_status import exit_in_words
+from map_reduce.util.lazy import LazyLogger
+from map_reduce.util.machine import CgroupMemory, read_process_memory
+from map_reduce.workers.exit_status import describe_exit
 from map_reduce.workers.frames import Imported
-from map_reduce.workers.interpreter import HAS_TEMPLATES, Beginning
-from map_reduce.workers.launch import Launch
-from map_reduce.workers.pool.forkserver_client import Forked, Template
-from map_reduce.workers.pool.interpreter_process import Interpreter
-from map_reduce.workers.process import Process
-from map_reduce.workers.protocol import JobKey
+from map_reduce.workers.interface import JobKey
+from map_reduce.workers.interpreter import HAS_FORK_SERVER, PrestartedInterpreter
+from map_reduce.workers.launch import LaunchSettings
+from map_reduce.workers.pool.forkserver_client import ForkedProcess, ForkServer
+from map_reduce.workers.pool.interpreter_process import InterpreterProcess
+from map_reduce.workers.process import SpawnedProcess
 
-log = Log(__name__)
+log = LazyLogger(__name__)
 
-AHEAD_MAX = 3
+PRELOADED_SERVERS_MAX = 3
 """How many fork servers with packages a node can have."""
 
-AHEAD_SHARE = 4
+PRELOAD_MEMORY_SHARE = 4
 """Their part of the memory is at most one in so many."""
 
-KINDS_MAX = 32
+IMPORT_SETS_MAX = 32
 """For how many kinds of imports a node remembers what jobs have imported."""
 
 
@@ -55,20 +55,20 @@ class _Preload:
         """Modules, each with the first job that has imported it."""
         self.repeated: dict[str, None] = {}
         """Those that another job has imported, too."""
-        self.fork_server: Template | None = None
-        self.loading: Template | None = None
+        self.fork_server: ForkServer | None = None
+        self.loading: ForkServer | None = None
         """It still imports them, and will replace the other."""
         self.is_possible = True
 
-    def fork_servers(self) -> list[Template]:
+    def fork_servers(self) -> list[ForkServer]:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
 
 
 def _is_installed(name: str) -> bool:
     """Whether the script has imported this module from an installed package."""
-    from map_reduce.pickling.ownership import is_own  # late: few jobs import that much
+    from map_reduce.pickling.ownership import is_user_module  # late: few jobs import that much
 
-    return name in sys.modules and not is_own(sys.modules.get(name.partition(".")[0]))
+    return name in sys.modules and not is_user_module(sys.modules.get(name.partition(".")[0]))
 
 
 def _loaded_parts(packages: Sequence[str]) -> list[str]:
@@ -76,35 +76,37 @@ def _loaded_parts(packages: Sequence[str]) -> list[str]:
     return [name for name in [*sys.modules] if name.partition(".")[0] in packages]
 
 
-class Births:
+class WorkerSpawner:
     """Starts worker processes, and releases them. Safe to use from many threads.
 
     Args:
         in_script: whether all jobs are those of this process.
     """
 
-    def __init__(self, launch: Launch, *, in_script: bool = False) -> None:
+    def __init__(self, launch: LaunchSettings, *, in_script: bool = False) -> None:
         self.launch = launch
         self._in_script = in_script
         self._preloads: dict[
             bytes, _Preload
         ] = {}  # by the jobs' imports; the one used last is last
         self._lock = threading.Lock()
-        self._fork_server: Template | None = None  # from which the next worker is forked
+        self._fork_server: ForkServer | None = None  # from which the next worker is forked
         self._fresh_for: JobKey | None = None  # the job for which it was last found fresh
-        self._retired: set[Template] = set()  # which still have workers
-        self._possible = HAS_TEMPLATES
-        self._interpreters: set[Interpreter] = set()
+        self._retired: set[ForkServer] = set()  # which still have workers
+        self._possible = HAS_FORK_SERVER
+        self._interpreters: set[InterpreterProcess] = set()
         self._closed = threading.Event()
         self._watch: threading.Thread | None = None
 
-    def prepare(self, prestarted: Beginning | None = None) -> None:
+    def prepare(self, prestarted: PrestartedInterpreter | None = None) -> None:
         """Start the fork server, since workers will be needed soon. Use the prestarted interpreter
         if it has the same settings."""
         with self._lock, contextlib.suppress(OSError):  # reported when a worker is wanted
             self._general_server(prestarted)
 
-    def start(self, connection: int, lifeline: int, errors: int, imports: bytes = b"") -> Process:
+    def start(
+        self, connection: int, lifeline: int, errors: int, imports: bytes = b""
+    ) -> SpawnedProcess:
         """Start a process that runs ``workers/child/worker.py`` with these descriptors, for a job
         with these imports.
 
@@ -125,7 +127,7 @@ class Births:
                 else:
                     fork_server.users += 1
                     return forked
-        interpreter = Interpreter(self.launch, connection, lifeline, errors)
+        interpreter = InterpreterProcess(self.launch, connection, lifeline, errors)
         with self._lock:
             self._interpreters.add(interpreter)
             if self._watch is None:
@@ -137,9 +139,9 @@ class Births:
 
     def _watch_memory(self) -> None:
         """Do for interpreters what a fork server does for its forks."""
-        from map_reduce.workers.oom_guard import Warden  # late: fork servers are the rule
+        from map_reduce.workers.oom_guard import OomGuard  # late: fork servers are the rule
 
-        guard = Warden(MemoryRoom())
+        guard = OomGuard(CgroupMemory())
         while (wait_s := guard.wait_s) is not None and not self._closed.wait(wait_s):
             with self._lock:
                 living = [*self._interpreters]
@@ -165,7 +167,7 @@ class Births:
             if repeated and not is_covered and preload.is_possible and self._possible:
                 variables = None if self._in_script else imported.variables
                 with contextlib.suppress(OSError):  # workers import the packages themselves
-                    preload.loading = Template(self.launch, None, [*preload.repeated], variables)
+                    preload.loading = ForkServer(self.launch, None, [*preload.repeated], variables)
             self._free_memory()
 
     def has_packages(self, imports: bytes) -> bool:
@@ -176,7 +178,7 @@ class Births:
         with self._lock:
             return self._preloaded_server(imports) is not None
 
-    def _preloaded_server(self, imports: bytes) -> Template | None:
+    def _preloaded_server(self, imports: bytes) -> ForkServer | None:
         """Return the fork server that has preloaded what such jobs need. Call with the lock
         held."""
         if self._in_script and imports and imports not in self._preloads:
@@ -205,7 +207,7 @@ class Births:
         if not (self._in_script and imports and preload.is_possible and self._possible):
             return preload.fork_server
         if preload.fork_server is None and preload.loading is None:
-            preload.loading = Template(self.launch, None, [*preload.repeated])
+            preload.loading = ForkServer(self.launch, None, [*preload.repeated])
         return preload.fork_server or preload.loading  # which forks when it has imported them
 
     def _free_memory(self) -> None:
@@ -215,18 +217,18 @@ class Births:
             return
         from map_reduce.execution.shuffle.memory import memory_of_machine  # late: seldom needed
 
-        while len(self._preloads) > KINDS_MAX:
+        while len(self._preloads) > IMPORT_SETS_MAX:
             oldest = next(iter(self._preloads))
             self._end_preload(self._preloads[oldest])
             del self._preloads[oldest]
         while holders := [entry for entry in self._preloads.values() if entry.fork_servers()]:
             used = [
-                memory_of(fork_server.pid)
+                read_process_memory(fork_server.pid)
                 for entry in holders
                 for fork_server in entry.fork_servers()
             ]
-            is_too_much = sum(used) > memory_of_machine() // AHEAD_SHARE
-            if not is_too_much and len(used) <= AHEAD_MAX:
+            is_too_much = sum(used) > memory_of_machine() // PRELOAD_MEMORY_SHARE
+            if not is_too_much and len(used) <= PRELOADED_SERVERS_MAX:
                 return
             holders[0].is_possible = len(holders) > 1  # else it is too large by itself
             self._end_preload(holders[0])
@@ -235,13 +237,13 @@ class Births:
         for fork_server in preload.fork_servers():
             self._retire(fork_server)
 
-    def is_fresh(self, process: Process, job: JobKey) -> bool:
+    def is_fresh(self, process: SpawnedProcess, job: JobKey) -> bool:
         """Whether a process started now for this job would inherit the same state.
 
         They are compared once for each job. That takes several system calls, and each of them waits
         if another thread of the script holds the interpreter's lock.
         """
-        if isinstance(process, Forked):
+        if isinstance(process, ForkedProcess):
             fork_server = process.fork_server
             if self._preloads:
                 with self._lock:
@@ -253,11 +255,11 @@ class Births:
                 return False
             self._fresh_for = job
             return True
-        return isinstance(process, Interpreter) and process.is_fresh()
+        return isinstance(process, InterpreterProcess) and process.is_fresh()
 
-    def release_process(self, process: Process) -> None:
+    def release_process(self, process: SpawnedProcess) -> None:
         """Release a process that has ended, or whose end is not awaited."""
-        if isinstance(process, Forked):
+        if isinstance(process, ForkedProcess):
             fork_server, overdue = process.fork_server, process.is_overdue
             with self._lock:
                 fork_server.users -= 1
@@ -268,7 +270,7 @@ class Births:
                 elif fork_server in self._retired and not fork_server.users:
                     self._retired.discard(fork_server)
                     fork_server.end()
-        elif isinstance(process, Interpreter):
+        elif isinstance(process, InterpreterProcess):
             with self._lock:
                 self._interpreters.discard(process)
         process.close()
@@ -292,29 +294,29 @@ class Births:
         for fork_server in self._fork_servers():
             fork_server.disown()
 
-    def _fork_servers(self) -> list[Template]:
+    def _fork_servers(self) -> list[ForkServer]:
         preloaded = [
             fork_server for entry in self._preloads.values() for fork_server in entry.fork_servers()
         ]
         general = [] if self._fork_server is None else [self._fork_server]
         return [*general, *preloaded, *self._retired]
 
-    def _general_server(self, prestarted: Beginning | None = None) -> Template | None:
+    def _general_server(self, prestarted: PrestartedInterpreter | None = None) -> ForkServer | None:
         """The fork server to fork from, or None if there can be none. Call with the lock held."""
         fork_server = self._fork_server
         if fork_server is not None and (status := fork_server.status) is not None:
             if status >= 0 or not fork_server.is_serving:
                 self._give_up(fork_server, status)
             else:  # it was killed from outside
-                log.warning("the fork server %s", exit_in_words(status))
+                log.warning("the fork server %s", describe_exit(status))
                 self._retire(fork_server)
         elif fork_server is not None and not fork_server.is_fresh():
             self._retire(fork_server)
         if self._fork_server is None and self._possible:
-            self._fork_server = Template(self.launch, prestarted)
+            self._fork_server = ForkServer(self.launch, prestarted)
         return self._fork_server
 
-    def _retire(self, fork_server: Template) -> None:
+    def _retire(self, fork_server: ForkServer) -> None:
         """Start no more processes from this fork server."""
         if fork_server is self._fork_server:
             self._fork_server = None
@@ -328,9 +330,9 @@ class Births:
         else:
             fork_server.end()
 
-    def _give_up(self, fork_server: Template, status: int) -> None:
+    def _give_up(self, fork_server: ForkServer, status: int) -> None:
         self._possible = False
-        cause_of_exit, output = exit_in_words(status), fork_server.error_output()
+        cause_of_exit, output = describe_exit(status), fork_server.error_output()
         log.warning(
             "worker processes start without a fork server, which is slower: the fork server %s: %s",
             cause_of_exit,

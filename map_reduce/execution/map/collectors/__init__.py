@@ -22,7 +22,7 @@ from map_reduce.execution.map.collectors.contract import Collector, CollectorCon
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumProbe, new_sum_collector
 from map_reduce.execution.map.collectors.ungrouped import TableCollector
-from map_reduce.execution.map.counting import Ones
+from map_reduce.execution.map.counting import CountingMap
 from map_reduce.messages.work import MapWork, WholeWork
 from map_reduce.util.native import compiled
 
@@ -40,7 +40,7 @@ def choose_collector(
         return GroupCollector(context), functions.map
     if not may_add_up(functions, work):
         return new_collector_of_values(), functions.map
-    if isinstance(functions.map, Ones):
+    if isinstance(functions.map, CountingMap):
         return new_sum_collector(context, counts=True), functions.map.map
     if context.combine is None:
         return SumProbe(context, new_collector_of_values), functions.map

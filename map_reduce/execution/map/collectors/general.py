@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from map_reduce.errors import CombineError
-from map_reduce.execution.error_text import shown
-from map_reduce.execution.failures import Spot, Stopped
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
     AddIterator,
     AddList,
@@ -77,7 +77,7 @@ class GroupCollector:
         if not can_stay:
             self.extend(unfinished)
         self._combine(1)
-        if not (can_stay and self._context.combine is not None and spiller.gauge.is_eased()):
+        if not (can_stay and self._context.combine is not None and spiller.gauge.has_room_again()):
             spiller.spill(self.groups, plain=not self.groups.irregular)
         if can_stay:
             self.extend(unfinished)
@@ -100,13 +100,15 @@ class GroupCollector:
                     values[:] = [combine(key, values[:])]
                 except BaseException as error:
                     failure = _combiner_failure(key, error)
-                    is_fatal = failure.is_out_of_memory or failure.is_about_the_job
+                    is_fatal = failure.is_out_of_memory or failure.affects_whole_job
                     if is_fatal or not self._context.survives_combiner:
                         raise failure from error
 
 
-def _combiner_failure(key: Any, error: BaseException) -> Stopped:
+def _combiner_failure(key: Any, error: BaseException) -> UserCodeFailure:
     """Describe an error of the combiner. Its values come from many records, so none is named."""
-    where = f"key {shown(key)}"
-    location = Spot("combine", -1, where, "")
-    return Stopped(CombineError, f"in combine, for {where}", original=error, spot=location)
+    where = f"key {format_value(key)}"
+    location = RecordLocation("combine", -1, where, "")
+    return UserCodeFailure(
+        CombineError, f"in combine, for {where}", original=error, location=location
+    )

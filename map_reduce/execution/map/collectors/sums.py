@@ -34,10 +34,10 @@ from map_reduce.execution.map.collectors.contract import (
     RestartNeeded,
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
-from map_reduce.execution.shuffle.keys import form_of
+from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.segments import as_sums
-from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, moved
+from map_reduce.execution.shuffle.segments import mark_as_sums
+from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, table_to_dict
 from map_reduce.util.native import compiled
 
 PROBED_PAIRS = 1 << 10
@@ -71,7 +71,7 @@ class SumTableCollector:
             return self
         if len(self.table) > KEYS_MOVED_MAX:
             self.spill()
-        successor = SumDictCollector(self._context, moved(self.table), self._counts)
+        successor = SumDictCollector(self._context, table_to_dict(self.table), self._counts)
         self.table.clear()
         return successor.add_pair(key, value)
 
@@ -105,7 +105,7 @@ class SumDictCollector:
         elif type(value) not in _INTS:
             return self._to_groups().add_pair(key, value)
         total = self._sums.get(key)
-        if total is None and form_of(key) is not key:
+        if total is None and canonical_form(key) is not key:
             self._has_plain_keys = False
         self._sums[key] = (total or 0) + value
         return self
@@ -183,4 +183,4 @@ def _marked(segments: EncodedSegments, context: CollectorContext) -> EncodedSegm
     """Mark segments of sums if no combiner has asked for the adding."""
     if context.combine is not None:
         return segments
-    return ((partition, as_sums(data)) for partition, data in segments)
+    return ((partition, mark_as_sums(data)) for partition, data in segments)

@@ -32,10 +32,10 @@ from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.unfinished import take_from_pairs
 from map_reduce.execution.shuffle.pairs import (
     SAMPLE,
-    NotInOrder,
     Pairs,
-    are_in_one_order,
+    UnorderedKeys,
     are_mostly_different,
+    are_totally_ordered,
 )
 from map_reduce.execution.shuffle.references import can_change, has_repeated_objects
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
@@ -179,7 +179,7 @@ class ListCollector:
 
     def optimize(self, new_pairs: int) -> Collector:
         keys = self._pairs.keys
-        if not are_in_one_order(keys[self._checked :]):
+        if not are_totally_ordered(keys[self._checked :]):
             return self.to_groups()
         self._checked = len(keys)
         if len(keys) >= self._check_at:
@@ -223,6 +223,6 @@ class ListCollector:
         try:
             if self._context.sorts:
                 self._pairs.sort()
-        except NotInOrder:
+        except UnorderedKeys:
             return False
         return True

@@ -24,7 +24,7 @@ from map_reduce.messages.work import (
     WrittenLine,
 )
 
-Made = Path | bytes | None
+OutputData = Path | bytes | None
 """An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;
 or None, if the outcome contains everything."""
 
@@ -84,7 +84,7 @@ class Assignment(msgspec.Struct, eq=False):
 
     order: StartAttempt
     local: LocalInput
-    ended: Callable[[Outcome, Made], None]
+    ended: Callable[[Outcome, OutputData], None]
     gave_back: Callable[[Rest], None] = lambda rest: None
     wrote: Callable[[Sequence[WrittenLine]], None] = lambda lines: None
     number: int = -1  # unique in the pool, which sets it
@@ -118,12 +118,12 @@ class Assignment(msgspec.Struct, eq=False):
         return scratch / f"output-{self.number}"
 
 
-def output_in(folder: Path, number: int) -> Path:
+def output_path(folder: Path, number: int) -> Path:
     """The file for an attempt's output, in the folder of its process."""
     return folder / f"output-{number}"
 
 
-def note_in(folder: Path, number: int) -> Path:
+def trace_path(folder: Path, number: int) -> Path:
     """The file where a traced attempt notes each record (``trace_file.py``)."""
     return folder / f"note-{number}"
 

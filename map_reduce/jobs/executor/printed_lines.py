@@ -58,7 +58,7 @@ class _JobOutput:
         while self.latest_bytes > HALF_BYTES_MAX:
             self.latest_bytes -= _size_of(self.latest.popleft())
 
-    def told(self, upto: int) -> TaskOutput:
+    def get_lines(self, upto: int) -> TaskOutput:
         """As many lines from number ``upto`` on as fit into an answer. No answer spans the gap."""
         begin, kept, cut = 0, self.first, 0
         if upto >= len(self.first):
@@ -73,7 +73,7 @@ class _JobOutput:
         return TaskOutput(tuple(kept[at:end]), upto, cut, upto < self.count)
 
 
-class TaskOutputs:
+class PrintedLines:
     """The lines of all jobs. Safe to use from many threads.
 
     Attributes:
@@ -112,11 +112,11 @@ class TaskOutputs:
                 jobs.append((job_id, [*job.first, *job.latest][-lines_max:], job.count))
             return jobs
 
-    def told(self, message: GetOutput) -> TaskOutput:
+    def get_lines(self, message: GetOutput) -> TaskOutput:
         """The lines that the message asks for."""
         with self._lock:
             job = self._jobs.get(message.job_id)
-            return TaskOutput(()) if job is None else job.told(message.upto)
+            return TaskOutput(()) if job is None else job.get_lines(message.upto)
 
 
 def _size_of(line: WrittenLine) -> int:

@@ -24,7 +24,7 @@ from map_reduce.readers.storage import store as storage_store
 from map_reduce.readers.storage.content_encoding import decode_content
 from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.patterns import PathPattern, without_temporary
-from map_reduce.readers.storage.remote import store_of
+from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_listing import path_below, with_credentials
@@ -54,14 +54,14 @@ class FoundFiles(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-def look_up(
-    addresses: Sequence[str], storage: Storage, *, of_tables: bool = False
+def find_all_files(
+    addresses: Sequence[str], storage: Storage, *, as_tables: bool = False
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several addresses at once. Errors are returned, not raised."""
 
     def find_or_error(address: str) -> FoundFiles:
         try:
-            return find_files(address, storage, of_tables=of_tables)
+            return find_files(address, storage, as_tables=as_tables)
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
@@ -69,32 +69,32 @@ def look_up(
     return dict(zip(distinct, _in_threads(find_or_error, distinct), strict=True))
 
 
-def find_files(address: str, storage: Storage, *, of_tables: bool = False) -> FoundFiles:
+def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> FoundFiles:
     """Return the file at an address, or the files that match it as a pattern, sorted by name.
 
     Args:
-        of_tables: the files are tables, so the address can also be that of a table's folder.
+        as_tables: the files are tables, so the address can also be that of a table's folder.
 
     Raises:
         InputMissingError: there is no such file, or no match.
         InputUnreadableError: the store cannot be read or listed.
     """
-    store = store_of(address, storage)
+    store = open_store(address, storage)
     store.fails_fast = True
     if isinstance(store, WebStore) and store.is_pattern():
-        return _WebSearch(store).matches(of_tables=of_tables)
+        return _WebSearch(store).matches(as_tables=as_tables)
     try:
         if file := store.stat():
             if file.size == 0 or address.endswith("/"):
                 store.check_not_folder()
             return FoundFiles([file])
     except FolderError as error:
-        if not of_tables:
+        if not as_tables:
             raise InputUnreadableError(str(error)) from None
         return _StoreSearch(store, is_folder=True).table()
     if not store.is_pattern():
         raise InputMissingError(f"no file {redact_address(address)!r}")
-    return _StoreSearch(store).matches(of_tables=of_tables)
+    return _StoreSearch(store).matches(as_tables=as_tables)
 
 
 def _in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
@@ -126,11 +126,11 @@ class _FileSearch:
         self._folders: set[_Names] = set()  # all that were seen
         self._until_s = time.monotonic() + time_limits.LIST_S_MAX
 
-    def matches(self, *, of_tables: bool) -> FoundFiles:
+    def matches(self, *, as_tables: bool) -> FoundFiles:
         """Return the matching files. Raises as :func:`find_files`."""
         files = self._files()
         kept = without_temporary(self._store.address, list(files), self._warnings)
-        if of_tables:
+        if as_tables:
             kept = [path for path in kept if path.rpartition("/")[2] not in table_folders.SUMMARIES]
             self._refuse_versioned_tables(kept)
         if not kept:
@@ -186,7 +186,7 @@ class _FileSearch:
     def _read(self, address: str) -> bytes:
         """Return the contents of a file."""
         with tempfile.NamedTemporaryFile(prefix="map-reduce-") as file:
-            encodings = store_of(address, self._store.storage).download(file.name)
+            encodings = open_store(address, self._store.storage).download(file.name)
             return b"".join(decode_content(file, encodings, redact_address(address)))
 
     def _list(self, folder: _ListedEntry) -> list[_ListedEntry]:
@@ -240,7 +240,7 @@ class _StoreSearch(_FileSearch):
         if file.size == 0:
             return b""
         try:
-            store = store_of(file.address, file_status.storage_for(file, self._store.storage))
+            store = open_store(file.address, file_status.storage_for(file, self._store.storage))
             return store.head(
                 min(table_folders.MAGIC_BYTES, file.size or table_folders.MAGIC_BYTES)
             )
@@ -313,7 +313,7 @@ class _WebSearch(_FileSearch):
         if link.error is not None:
             return link
         try:
-            if file := store_of(link.address, self._store.storage).stat():
+            if file := open_store(link.address, self._store.storage).stat():
                 return file
             raise InputMissingError(f"no file {redact_address(link.address)!r}")
         except InputError as error:
