@@ -7,20 +7,7 @@
 ...     job.result()
 {'a': 1, 'b': 2}
 
-The layers, from the user inwards; each imports only from the later ones:
-
-    cli, testing             the command line; fault injection for users' own jobs
-    mrjob                    programs that were written for mrjob
-    client                   submit jobs, follow them, fetch results
-    server                   configuration, discovery, the node that connects all other parts
-    jobs                     masters, scheduling, attempts
-    workers                  worker processes, which map, group and reduce
-    blocks, records          data that never changes, and small values that do
-    ring                     Chord: members, lookups, failure detection
-    transport                requests to other nodes, over Pyro4
-    messages                 the messages between nodes, and identifiers
-    job, files, counters, maps, reducers, ordering, formats, errors
-                             the parts of users' jobs, and all exceptions
+``docs/architecture.md`` describes the packages and the ways through them.
 """
 
 from __future__ import annotations

@@ -235,7 +235,7 @@ class PlainSum(PerTask):
     """A function of the user that returns ``sum(values)`` and does nothing else.
 
     The client recognises it, and a map task can add ints up for it as they come
-    (``execution/map/collectors.py``). Unlike ``reducers.sum``, it rounds floats as Python's
+    (``execution/map/collectors/sums.py``). Unlike ``reducers.sum``, it rounds floats as Python's
     ``sum`` does.
     """
 

@@ -28,7 +28,7 @@ from urllib.parse import quote, unquote
 
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.blocks.pieces import ReceivedRanges
-from map_reduce.blocks.store import BlockIndex, has_digest
+from map_reduce.blocks.store import BlockStoreBase, has_digest
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import (
@@ -53,7 +53,7 @@ class _PartialBlock(NamedTuple):
     pieces: ReceivedRanges
 
 
-class DiskBlockStore(BlockIndex):
+class DiskBlockStore(BlockStoreBase):
     """A BlockStore in a folder.
 
     Args:

@@ -73,7 +73,7 @@ class MissingReport(NamedTuple):
     ended: tuple[EndedJob, ...]
 
     @property
-    def uncounted(self) -> frozenset[BlockRef]:
+    def without_valid_copy(self) -> frozenset[BlockRef]:
         """The blocks of which the member has no copy that counts."""
         return self.refs | self.different | self.surplus
 
@@ -183,7 +183,7 @@ def plan_strays(
                 confirmed.clear()
                 continue
             ended.update(dict.fromkeys(missing.ended))
-            confirmed -= missing.uncounted
+            confirmed -= missing.without_valid_copy
             if peer == group[0]:
                 sends += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
         discards += [ref for ref in refs if ref in confirmed]
@@ -223,7 +223,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
             ended.update(dict.fromkeys(missing.ended))
             lacking += [PlannedSend(ref, peer) for ref in refs if ref in missing.refs]
             for ref in refs:
-                holders[ref] += ref not in missing.uncounted
+                holders[ref] += ref not in missing.without_valid_copy
         ranked += [(holders[send.ref], send) for send in lacking]
     ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)

@@ -145,7 +145,7 @@ class RingBlocks:
                 storing = store(
                     ref, line, replicas=self._replicas, me=me, silent=silent, begins=begins
                 )
-                self._perform(storing, buffer, on_first_copy)
+                self._run_procedure(storing, buffer, on_first_copy)
                 return
             except Unreachable as error:
                 if time.monotonic() >= give_up_s or self._closing.wait(STORE_RETRY_S):
@@ -174,17 +174,17 @@ class RingBlocks:
         return path
 
     def _read(self, ref: BlockRef, buffer: _Buffer) -> None:
-        if self._store is not None and self._perform(
+        if self._store is not None and self._run_procedure(
             read_local_copy(ref, self._peers.member), buffer
         ):
             return
         line = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
-        self._perform(read(ref, line), buffer)
+        self._run_procedure(read(ref, line), buffer)
 
     def _line(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))
 
-    def _perform(
+    def _run_procedure(
         self,
         procedure: BlockProcedure[T],
         buffer: _Buffer,

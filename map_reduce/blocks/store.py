@@ -89,7 +89,7 @@ def has_digest(ref: BlockRef) -> bool:
     return ref.digest not in (b"", UNCHECKED)
 
 
-class BlockIndex:
+class BlockStoreBase:
     """The base of the stores: it lists their whole blocks by name, and has their lock."""
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class BlockIndex:
         raise NotImplementedError
 
 
-class MemoryBlockStore(BlockIndex):
+class MemoryBlockStore(BlockStoreBase):
     """A BlockStore that keeps whole and partly received blocks in dictionaries."""
 
     def __init__(self) -> None:

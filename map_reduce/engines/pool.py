@@ -1,4 +1,4 @@
-"""Runs the attempts of an embedded node on an engine.
+"""Runs the attempts of a script's own node on the workers of Dask, Ray or Spark.
 
     submit ──▶ batch ──▶ Engine.submit ──▶ host.attempt on some worker
                              │

@@ -220,7 +220,7 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
 
 def _read_result_parts(file: BinaryIO) -> Iterator[Batch]:
-    """Read pickled ([keys], [values]), one after another (``reduce/output.py``)."""
+    """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
     with file:
         end = file.seek(0, io.SEEK_END)
         file.seek(0)

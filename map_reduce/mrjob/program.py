@@ -1,4 +1,4 @@
-"""Creates instances of a program in a worker process.
+"""Recreates the user's ``MRJob`` in a worker process, in the setting that it expects.
 
 Stored pickles contain the attributes of :class:`Program`, so their names must not change.
 """

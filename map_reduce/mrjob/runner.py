@@ -216,7 +216,7 @@ class MRJobRunner:
             data,
             map_,
             StepFunction(program, plan, StepReducer) if plan.reduces else concatenate_bundles,
-            name=self._name(number, steps),
+            name=self._job_name(number, steps),
             options=_job_options(step, plan, settings, bool(program.setup)),
             sort=True,
             sort_values=pair_key if plan.keyless and not sorts else sorts and plan.reduces,
@@ -258,12 +258,16 @@ class MRJobRunner:
             setup,
             in_place=server.runs_here,
         )
-        named = {"mapreduce.job.name": self._name(0, 1), "mapreduce.job.id": self._key, **settings}
+        named = {
+            "mapreduce.job.name": self._job_name(0, 1),
+            "mapreduce.job.id": self._key,
+            **settings,
+        }
         cmdenv = merge_variables(conf.cmdenv, parse_settings(options.cmdenv, "--cmdenv"))
         variables = {**jobconf_to_env(named), **cmdenv}
         return Program(type(job), job._mrjob.arguments, uploads, variables, setup)
 
-    def _name(self, number: int, steps: int) -> str:
+    def _job_name(self, number: int, steps: int) -> str:
         return f"{self._label} ({number + 1} of {steps})" if steps > 1 else str(self._label)
 
     def _input(

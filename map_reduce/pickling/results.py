@@ -1,7 +1,8 @@
 """Reads the pickled results of reduce tasks.
 
-A task's results are a series of pickled ``([keys], [values])``, as ``execution/reduce/output.py``
-writes them. Compiled code puts plain ones straight into a dict; pickle reads all others.
+A task's results are a series of pickled ``([keys], [values])``, as
+``execution/reduce/output_writer.py`` writes them. Compiled code puts plain ones straight into a
+dict; pickle reads all others.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The state is a graph. Each module, class, function, closure variable, container 
 the modules can reach is a :class:`ObjectNode`, so two names for one object refer to one node. Other
 objects, and the contents of large containers, are pickled as a :class:`PickledPiece`.
 
-``shipping/snapshot.py`` makes the graph, and ``restoring.py`` applies it in a worker process. Both
-take objects apart with the functions of this module.
+``shipping/module_state.py`` makes the graph, and ``restoring.py`` applies it in a worker process.
+Both take objects apart with the functions of this module.
 """
 
 from __future__ import annotations

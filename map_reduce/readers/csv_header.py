@@ -1,4 +1,4 @@
-"""Reads the header of a CSV file, which completes its format."""
+"""Reads the names of the columns of a CSV file from its header."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def lazy_frame_method(data: object) -> str:
 
 
 def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
-    """Return the rows of some columns as dicts. A pickled :class:`FrameRows` calls this."""
+    """Return the rows of some columns as dicts. A pickled :class:`DataFrameRows` calls this."""
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
 
 
@@ -58,7 +58,7 @@ def bad_row_error(place: str, reason: str) -> InputUnreadableError:
     )
 
 
-class FrameRows(Sequence[Any]):
+class DataFrameRows(Sequence[Any]):
     """The rows of a frame, made on demand.
 
     Args:
@@ -80,7 +80,7 @@ class FrameRows(Sequence[Any]):
         self._numbers = numbers
 
     @classmethod
-    def of(cls, frame: Any) -> FrameRows:
+    def of(cls, frame: Any) -> DataFrameRows:
         try:
             pa = import_pyarrow("to map the rows of a data frame")
         except InputUnreadableError as error:
@@ -107,7 +107,7 @@ class FrameRows(Sequence[Any]):
         if isinstance(at, slice):
             start, stop, step = at.indices(len(self))
             if step == 1:
-                return FrameRows(self._names, self._fields, self._columns, self._numbers[at])
+                return DataFrameRows(self._names, self._fields, self._columns, self._numbers[at])
             return [self[row] for row in range(start, stop, step)]
         at = range(len(self))[at]
         return next(iter(self[at : at + 1]))
@@ -126,10 +126,10 @@ class FrameRows(Sequence[Any]):
         rows = self._rows(to_pickle=True)
         return type(rows), ([*rows],)
 
-    def extended_by(self, more: Sized) -> FrameRows:
+    def extended_by(self, more: Sized) -> DataFrameRows:
         """Return these rows together with those that come next in the frame."""
         numbers = range(self._numbers.start, self._numbers.stop + len(more))
-        return FrameRows(self._names, self._fields, self._columns, numbers)
+        return DataFrameRows(self._names, self._fields, self._columns, numbers)
 
     def sample(self, every: int = 1) -> list[tuple[int, Any]]:
         """Return rows at this distance with their numbers in the frame, without bad records."""

@@ -103,7 +103,7 @@ class TableFile:
         total = sum(sizes) or 1
         self.places = [file_size * before // total for before in accumulate(sizes, initial=0)]
 
-    def rows(self, group: int) -> int:
+    def row_count(self, group: int) -> int:
         raise NotImplementedError
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
@@ -126,7 +126,7 @@ class TableFile:
             name, values = str(index["name"]), range(index["start"], index["stop"], index["step"])
             if name in self.names or (columns and name not in columns):
                 continue
-            if len(values) == sum(map(self.rows, range(len(self.places) - 1))):
+            if len(values) == sum(map(self.row_count, range(len(self.places) - 1))):
                 self.names, self._index = [*self.names, name], (name, values)
 
     def _with_index(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
@@ -135,7 +135,7 @@ class TableFile:
             yield from batches
             return
         pa, (name, values) = import_pyarrow(), self._index
-        row = sum(map(self.rows, range(group)))
+        row = sum(map(self.row_count, range(group)))
         for batch in batches:
             yield batch.append_column(name, pa.array(values[row : row + len(batch)], pa.int64()))
             row += len(batch)
@@ -151,7 +151,7 @@ class TableFile:
                 row = number + self._row(group, place)
                 if not cuts or row > cuts[-1][1]:
                     cuts.append((place, row))
-            number += self.rows(group)
+            number += self.row_count(group)
         while cuts and cuts[-1][1] >= number:  # nothing follows
             cuts.pop()
         chosen: list[tuple[int, int]] = []
@@ -168,7 +168,7 @@ class TableFile:
         for group, (begin, after) in enumerate(pairwise(self.places)):
             if begin >= end or begin < start >= after:
                 continue
-            rows = self.rows(group)
+            rows = self.row_count(group)
             row = 0
             from_row = self._row(group, start) if begin < start else 0
             to_row = self._row(group, end) if end < after else rows
@@ -185,7 +185,7 @@ class TableFile:
 
     def _row(self, group: int, place: int) -> int:
         start, end = self.places[group : group + 2]
-        return (place - start) * self.rows(group) // max(1, end - start)
+        return (place - start) * self.row_count(group) // max(1, end - start)
 
 
 class _ParquetTable(TableFile):
@@ -215,11 +215,11 @@ class _ParquetTable(TableFile):
             self._int96 = [name for name in doubtful if not columns or name in columns]
         self.add_range_index(self._file.schema_arrow, columns)
 
-    def rows(self, group: int) -> int:
+    def row_count(self, group: int) -> int:
         return int(self._groups[group].num_rows)
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
-        row_bytes = self._groups[group].total_byte_size // self.rows(group) + 1
+        row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
         rows = max(1, min(rows_max, piece_bytes // row_bytes))
         options = {"batch_size": rows, "row_groups": [group], "use_threads": False}
         batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
@@ -245,7 +245,7 @@ class _ArrowTable(TableFile):
         super().__init__(file_size, [1] * whole.num_record_batches)
         self.add_range_index(whole.schema, columns)
 
-    def rows(self, group: int) -> int:
+    def row_count(self, group: int) -> int:
         if group not in self._rows:
             self._rows[group] = self._first.get_batch(group).num_rows
         return self._rows[group]

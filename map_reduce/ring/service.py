@@ -92,8 +92,10 @@ class RingService:
         give_up_s = self._clock.now_s() + JOIN_S_MAX
         while True:
             try:
-                self._perform(self._member.join(seeds))
-                self._perform(self._member.stabilize())  # so that others see this node at once
+                self._run_procedure(self._member.join(seeds))
+                self._run_procedure(
+                    self._member.stabilize()
+                )  # so that others see this node at once
                 return
             except ClusterError as error:
                 if self._clock.now_s() > give_up_s or self._closing.is_set():
@@ -105,7 +107,7 @@ class RingService:
         """Tell the neighbours; those that cannot be told find out by themselves."""
         self._closing.set()
         try:
-            self._perform(self._member.leave())
+            self._run_procedure(self._member.leave())
         except MapReduceError as error:
             log.info("left the ring, but some nodes could not be told: %s", error)
 
@@ -119,14 +121,14 @@ class RingService:
 
     def maintain(self) -> None:
         """Run one round of the protocol. Only one thread calls this."""
-        self._perform(self._member.maintain())
+        self._run_procedure(self._member.maintain())
 
     def pause_s(self) -> float:
         """Seconds to wait until the next round: fewer while the neighbours change."""
         with self._lock:
             return self._member.pause_s(self._interval_s)
 
-    def _perform(self, procedure: Procedure[T]) -> T:
+    def _run_procedure(self, procedure: Procedure[T]) -> T:
         """Run a procedure. Its requests get the usual timeout even if this node is busy: the loop
         must go on, and a slow peer shows life by its own requests."""
         return perform(

@@ -39,7 +39,7 @@ from map_reduce.errors import (
     ClusterError,
 )
 from map_reduce.jobs.executor.executor import Executor, ExecutorObservers, ExecutorSettings
-from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.fetch import NodeInputFetcher
 from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.printed_lines import PrintedLines
@@ -262,7 +262,7 @@ class Node:
         self._attempts = Executor(
             me=self.peers,
             driver=driver,
-            fetching=lambda wanted: Fetcher(
+            fetching=lambda wanted: NodeInputFetcher(
                 self.peers,
                 self.blocks,
                 self._store,

@@ -49,11 +49,11 @@ def open_records(data_folder: Path | None) -> RecordStore:
     """
     if data_folder is None:
         return MemoryRecordStore()
-    from map_reduce.records import disk as disk_records
+    from map_reduce.records import disk_store
 
     make_private(data_folder)
     # What a full disk holds can be useless after a restart, and records need a little room.
-    return disk_records.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
+    return disk_store.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))
 
 
 def open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:

@@ -6,7 +6,7 @@ modules::
 
     functions ──▶ modules whose objects they use, and that their code imports
     modules   ──▶ modules that they import                                    (modules.py)
-              ──▶ their whole state, and the modules that it refers to        (snapshot.py)
+              ──▶ their whole state, and the modules that it refers to        (module_state.py)
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ if TYPE_CHECKING:
     from cloudpickle import cloudpickle as machinery
 
     from map_reduce.pickling import state, unsent
-    from map_reduce.shipping import snapshot
+    from map_reduce.shipping import module_state
 else:
-    snapshot = LazyModule("map_reduce.shipping.snapshot")
+    module_state = LazyModule("map_reduce.shipping.module_state")
     state = LazyModule("map_reduce.pickling.state")
     unsent = LazyModule("map_reduce.pickling.unsent")
     machinery = LazyModule("cloudpickle.cloudpickle")
@@ -209,7 +209,7 @@ class BundleBuilder:
         self._owners: dict[int, tuple[types.ModuleType, str]] | None = None
         self._main_by_name = False
         self._names: set[str] = set()  # in the code that is sent by value
-        self._snapshot: snapshot.Snapshot | None = None
+        self._snapshot: module_state.Snapshot | None = None
         self._memo: Any = None  # of the pickle of the functions
         self._is_in_snapshot = False
         self.markers = markers.MarkerRegistrar()
@@ -329,7 +329,7 @@ class BundleBuilder:
             if new:
                 if self._snapshot is None:
                     left = self._bytes_max - self._taken_bytes
-                    self._snapshot = snapshot.Snapshot(self, left, script.assigned_by_script())
+                    self._snapshot = module_state.Snapshot(self, left, script.assigned_by_script())
                 with self._in_snapshot():
                     self._snapshot.add(new)
             for module in self._dynamically_used_modules():
@@ -380,7 +380,7 @@ class BundleBuilder:
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         try:
             return self._snapshot.finish(
-                reached, self._bytes_max if is_any else snapshot.LARGE_BYTES
+                reached, self._bytes_max if is_any else module_state.LARGE_BYTES
             )
         except state.TooLarge:
             raise _too_large(self._bytes_max) from None

@@ -19,7 +19,7 @@ from map_reduce.errors import InputTypeError, shown
 from map_reduce.pickling import classes, markers, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.unpicklable import find_unpicklable
 from map_reduce.util.lazy import LazyModule
 from map_reduce.util.native import compiled
@@ -75,7 +75,7 @@ def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False
         InputTypeError: an item does not pickle; the message has its number or key, and the object.
     """
     try:
-        if isinstance(items, FrameRows):
+        if isinstance(items, DataFrameRows):
             return _pickle_data(items)
         plain = list(items)
         data = None if compiled is None else compiled.Pairs().dumped(plain)

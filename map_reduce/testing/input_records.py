@@ -1,4 +1,4 @@
-"""Reads any input of ``startup`` in this process, with the code that clients and workers use."""
+"""Reads the records of a job's input in this process, with the code that workers use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The body of a Pyro4 frame: one letter, then bytes that are split but never decoded.
+"""Encodes the body of a Pyro4 frame in a format from which no object can be unpickled.
 
 Pyro4's serializers rebuild objects. With bytes from a stranger, that can run code (pickle), crash
 the interpreter (marshal), connect to the stranger (a Proxy in any of them) or fill the memory.

@@ -12,7 +12,7 @@ from map_reduce.messages import BULK, HELD, Message, Request, WrongCluster
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
 from map_reduce.transport.deadlines import TimeoutAllowance
-from map_reduce.util.signals import deferred_signals
+from map_reduce.util.deferred_signals import deferred_signals
 
 E = TypeVar("E")
 

@@ -20,7 +20,6 @@ from typing import NamedTuple
 GROUPS = Path("/sys/fs/cgroup")
 PROCESS_CGROUPS = Path("/proc/self/cgroup")
 MEMINFO = Path("/proc/meminfo")
-LOADAVG = Path("/proc/loadavg")
 STATM = "/proc/self/statm"
 
 SPARE_SHARE = 0.1
@@ -61,15 +60,6 @@ def is_machine_low_on_memory() -> bool:
             numbers = dict(line.split()[:2] for line in file)
         return int(numbers[b"MemAvailable:"]) < SPARE_SHARE * int(numbers[b"MemTotal:"])
     except (OSError, KeyError):
-        return False
-
-
-def machine_is_busy(loadavg: Path = LOADAVG) -> bool:
-    """Whether some thread waits for a processor at this moment; False if unknown."""
-    try:
-        runnable, _, _ = loadavg.read_bytes().split()[3].partition(b"/")
-        return int(runnable) > (os.cpu_count() or 1)
-    except (OSError, IndexError, ValueError):
         return False
 
 

@@ -123,7 +123,7 @@ def output_path(folder: Path, number: int) -> Path:
     return folder / f"output-{number}"
 
 
-def trace_path(folder: Path, number: int) -> Path:
+def trace_file_path(folder: Path, number: int) -> Path:
     """The file where a traced attempt notes each record (``trace_file.py``)."""
     return folder / f"note-{number}"
 

@@ -1,7 +1,7 @@
 """Formats results as lines of text.
 
 Two places use these formats: reduce tasks, if a job was started with ``save_as``
-(``execution/reduce/output.py``), and the client, for results that it fetches
+(``execution/reduce/output_writer.py``), and the client, for results that it fetches
 (``client/results/save.py``).
 """
 

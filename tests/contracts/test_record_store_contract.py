@@ -6,7 +6,7 @@ import pytest
 
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Ballot
-from map_reduce.records.disk import open_records
+from map_reduce.records.disk_store import open_records
 from map_reduce.records.paxos import Held
 from map_reduce.records.store import MemoryRecordStore
 

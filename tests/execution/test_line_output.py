@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce import output
+from map_reduce.execution.reduce import output_writer
 from map_reduce.messages import Failed, WholeWork
 
 TEXTS = st.one_of(
@@ -96,7 +96,7 @@ def test_the_error_names_the_key_whose_line_has_a_line_break():
 
 def test_many_lines_are_written_as_they_come(monkeypatch):
     monkeypatch.setattr("map_reduce.execution.shuffle.serialization.PIECE_BYTES", 64)
-    monkeypatch.setattr(output, "INLINE_BYTES_MAX", 100)
+    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", 100)
     records, data, form = saved(lambda key, values: [f"{key:03}"] * (key % 3), range(200))
     assert data == b"".join(b"%03d\n" % key * (key % 3) for key in range(200))
     assert (records, form) == (200, "lines")

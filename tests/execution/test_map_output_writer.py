@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.execution.map.output import MapOutputWriter
+from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.messages.local_files import SMALL_BYTES_MAX
 
 HALF = SMALL_BYTES_MAX // 2

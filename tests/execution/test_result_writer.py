@@ -14,8 +14,12 @@ from hypothesis import strategies as st
 from map_reduce.errors import ReduceError
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
-from map_reduce.execution.reduce import output
-from map_reduce.execution.reduce.output import INLINE_BYTES_MAX, PART_RECORDS_MAX, ResultWriter
+from map_reduce.execution.reduce import output_writer
+from map_reduce.execution.reduce.output_writer import (
+    INLINE_BYTES_MAX,
+    PART_RECORDS_MAX,
+    ResultWriter,
+)
 from map_reduce.execution.shuffle import segments
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES, count_that_fits
 from map_reduce.messages import WholeWork
@@ -37,8 +41,8 @@ def parts_in(data: bytes) -> list[tuple[list, list]]:
     st.integers(0, 300),
 )
 def test_all_results_are_there_in_order_however_they_come(monkeypatch_module, batches, most, room):
-    monkeypatch_module.setattr(output, "PART_RECORDS_MAX", most)
-    monkeypatch_module.setattr(output, "INLINE_BYTES_MAX", room)
+    monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", most)
+    monkeypatch_module.setattr(output_writer, "INLINE_BYTES_MAX", room)
     with folder() as here:
         writer = ResultWriter(here / "out")
         for batch in batches:
@@ -80,7 +84,7 @@ def test_a_part_is_bounded_in_bytes_too():
 
 
 def test_the_result_that_does_not_pickle_is_named_whichever_part_it_is_in(monkeypatch_module):
-    monkeypatch_module.setattr(output, "PART_RECORDS_MAX", 3)
+    monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", 3)
     with folder() as here:
         writer = ResultWriter(here / "out")
         writer.keys += range(10)

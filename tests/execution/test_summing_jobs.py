@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from map_reduce.counters import PlainSum
 from map_reduce.execution.functions import LoadedFunctions, adds_up
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce.output import ResultWriter
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.memory import UnboundedGauge
 from map_reduce.execution.shuffle.runs import decode_own_segment

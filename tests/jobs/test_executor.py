@@ -13,7 +13,7 @@ from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.executor.checks import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX
 from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
-from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.fetch import NodeInputFetcher
 from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.output_store import OutputStore
 from map_reduce.jobs.executor.reporter import MasterContact
@@ -162,7 +162,7 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
     executor = Executor(
         me=peers,
         driver=ThreadDriver(peers, None, blocks),
-        fetching=lambda wanted: Fetcher(
+        fetching=lambda wanted: NodeInputFetcher(
             peers, blocks, store, world.links, scratch, wanted, world.now_s
         ),
         pool=pool,

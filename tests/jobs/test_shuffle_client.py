@@ -19,7 +19,7 @@ from map_reduce.errors import (
     Unreachable,
 )
 from map_reduce.jobs.executor import shuffle
-from map_reduce.jobs.executor.fetch import Fetcher
+from map_reduce.jobs.executor.fetch import NodeInputFetcher
 from map_reduce.jobs.executor.fetch_window import (
     BYTES_MIN,
     IN_FLIGHT_MAX,
@@ -502,7 +502,7 @@ def test_an_attempt_that_is_stopped_asks_for_nothing_more_and_others_go_on(world
 
 
 def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_path):
-    fetcher = Fetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
+    fetcher = NodeInputFetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
     fetcher._shuffle = world.shuffling
     peer = world.peer("a", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 20 * BYTES_MIN)])
@@ -516,7 +516,7 @@ def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_p
 
 
 def test_a_node_that_closes_fetches_nothing_more(world, tmp_path):
-    fetcher = Fetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
+    fetcher = NodeInputFetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
     fetcher._shuffle = world.shuffling
     fetcher.close()
     with pytest.raises(Refused):

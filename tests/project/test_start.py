@@ -34,7 +34,7 @@ OF_NO_USE = {
     *(
         "map_reduce.reducers",
         "map_reduce.transport.pyro",
-        "map_reduce.records.disk",
+        "map_reduce.records.disk_store",
         "map_reduce.cli.entry_point",
     ),
     *("map_reduce.execution.attempt", "map_reduce.workers.child.worker"),

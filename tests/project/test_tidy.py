@@ -56,7 +56,7 @@ DRIVERS = (
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
     *("messages/base.py", "messages/local_files.py"),
-    *("records/repair.py", "records/disk.py", "records/service.py"),
+    *("records/repair.py", "records/disk_store.py", "records/service.py"),
     *("records/parallel.py", "records/replica.py", "records/store.py"),
     *("ring/service.py",),
 )

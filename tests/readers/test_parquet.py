@@ -26,7 +26,7 @@ from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.files import Files, Parquet
 from map_reduce.readers import pyarrow_import
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 
 DAY = datetime.datetime(2024, 2, 29, 12, 0, 0, 1)
 
@@ -127,7 +127,7 @@ def test_an_arrow_file_of_polars(tmp_path: Path) -> None:
     frame.write_ipc(tmp_path / "a.arrow")
     expected = [{"a": text, "b": text} for text in frame["a"]]
     assert [row for _, row in records(Parquet(tmp_path / "a.arrow"), tmp_path)] == expected
-    assert list(FrameRows.of(frame)) == expected
+    assert list(DataFrameRows.of(frame)) == expected
 
 
 def test_invalid_input_is_explained(tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_rows_of_a_frame(frame: Any) -> None:
     assert (chunk.first_index, chunk.count) == (0, 2)
     assert pickle.loads(chunk.data) == ROWS
     rows = source.records
-    assert isinstance(rows, FrameRows)
+    assert isinstance(rows, DataFrameRows)
     assert [list(rows), rows[1], list(rows[::-1])] == [ROWS, ROWS[1], ROWS[::-1]]
 
 
@@ -236,15 +236,15 @@ def test_a_long_frame_in_chunks() -> None:
 
 def test_columns_of_pandas_keep_their_names() -> None:
     frame = pd.DataFrame({0: [1], 1: [decimal.Decimal("1.5")]}, index=pd.Index(["x"], name="id"))
-    assert list(FrameRows.of(frame)) == [{0: 1, 1: decimal.Decimal("1.5"), "id": "x"}]
+    assert list(DataFrameRows.of(frame)) == [{0: 1, 1: decimal.Decimal("1.5"), "id": "x"}]
 
 
 def test_an_index_without_a_name_is_kept_if_it_says_something() -> None:
     frame = pd.DataFrame({"n": [1]}, index=["x"])
-    assert list(FrameRows.of(frame)) == [{"n": 1, "index": "x"}]
-    assert list(FrameRows.of(frame.set_axis([7]))) == [{"n": 1}]
+    assert list(DataFrameRows.of(frame)) == [{"n": 1, "index": "x"}]
+    assert list(DataFrameRows.of(frame.set_axis([7]))) == [{"n": 1}]
     frame = pd.DataFrame({"n": [1]}, index=pd.MultiIndex.from_tuples([(7, "x")]))
-    assert list(FrameRows.of(frame)) == [{"n": 1, "level_0": 7, "level_1": "x"}]
+    assert list(DataFrameRows.of(frame)) == [{"n": 1, "level_0": 7, "level_1": "x"}]
 
 
 def test_a_column_that_arrow_cannot_hold() -> None:

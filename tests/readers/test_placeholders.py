@@ -18,7 +18,7 @@ import pytest
 from map_reduce import Options, Parquet, ServerInterface, maps, reducers
 from map_reduce.errors import OutputError
 from map_reduce.readers import placeholders
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 from map_reduce.testing import sequential
 from map_reduce.writers.arrow import build_table
 from map_reduce.writers.text import line_formatter
@@ -50,7 +50,7 @@ def test_values_of_pandas_on_a_node_without_it(
 ) -> None:
     frame = pd.DataFrame({"k": ["a"], "x": [value]})
     frame.to_parquet(tmp_path / "rows")
-    sent = pickle.dumps(FrameRows.of(frame))
+    sent = pickle.dumps(DataFrameRows.of(frame))
     no_pandas(True)
     if form == "frame":
         [row] = pickle.loads(sent)
@@ -68,7 +68,7 @@ def test_values_of_pandas_on_a_node_without_it(
 
 def test_the_day_of_a_time_with_nanoseconds_needs_no_pandas(no_pandas: Any) -> None:
     time_, span = pd.Timestamp(-1, tz="UTC"), pd.Timedelta(-1)
-    sent = pickle.dumps(FrameRows.of(pd.DataFrame({"t": [time_], "d": [span]})))
+    sent = pickle.dumps(DataFrameRows.of(pd.DataFrame({"t": [time_], "d": [span]})))
     no_pandas(True)
     [row] = pickle.loads(sent)
     no_pandas(False)
@@ -78,7 +78,7 @@ def test_the_day_of_a_time_with_nanoseconds_needs_no_pandas(no_pandas: Any) -> N
 
 
 def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
-    *cells, midnight = [row["x"] for row in FrameRows.of(pa.table({"x": TIMES}))]
+    *cells, midnight = [row["x"] for row in DataFrameRows.of(pa.table({"x": TIMES}))]
     assert midnight == time(0)
     for cell in cells:
         for use in USES:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Ballot, RecordState, Replica
-from map_reduce.records import disk as disk_records
-from map_reduce.records.disk import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
+from map_reduce.records import disk_store
+from map_reduce.records.disk_store import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
 from map_reduce.records.journal_format import (
     ENTRIES_AT,
     MAGIC,
@@ -37,7 +37,7 @@ def held(name: str, number: int, size: int = 3) -> Held:
 
 @pytest.fixture(autouse=True)
 def compacts_often(monkeypatch):
-    monkeypatch.setattr(disk_records, "COMPACT_BYTES_MIN", ENTRIES_AT + 500)
+    monkeypatch.setattr(disk_store, "COMPACT_BYTES_MIN", ENTRIES_AT + 500)
 
 
 # ------------------------------------------------------------------ crashes
@@ -231,7 +231,7 @@ def test_a_folder_has_one_owner_at_a_time(tmp_path):
 
 def test_a_folder_is_free_once_its_owner_was_killed(tmp_path):
     program = (
-        "import sys; from pathlib import Path; from map_reduce.records.disk import "
+        "import sys; from pathlib import Path; from map_reduce.records.disk_store import "
         "open_records; s = open_records(Path(sys.argv[1])); print(s.identity, flush=True); "
         "sys.stdin.read()"
     )

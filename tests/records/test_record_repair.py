@@ -6,7 +6,7 @@ import pytest
 from record_ring import GONE_AFTER_S, STEP_S, RecordRing
 
 from map_reduce.records import repair_plan, tombstones
-from map_reduce.records.disk import open_records
+from map_reduce.records.disk_store import open_records
 from map_reduce.records.paxos import Held
 from map_reduce.records.store import MemoryRecordStore
 

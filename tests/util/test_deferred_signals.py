@@ -9,7 +9,7 @@ from types import FrameType
 
 import pytest
 
-from map_reduce.util.signals import DeferredSignals
+from map_reduce.util.deferred_signals import DeferredSignals
 
 
 @pytest.fixture(autouse=True)

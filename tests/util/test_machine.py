@@ -157,21 +157,3 @@ done = True
 def test_a_look_at_a_frame_does_not_stop_all_threads():
     """On Python 3.11 a collection in sys._current_frames would."""
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)
-
-
-@pytest.mark.parametrize(
-    ("text", "is_busy"),
-    [
-        ("9.00 9.00 9.00 4/150 77\n", False),
-        ("0.00 0.00 0.00 5/150 77\n", True),
-        ("", False),
-        (None, False),
-    ],
-)
-def test_a_machine_is_busy_if_more_threads_can_run_than_it_has_processors(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str | None, is_busy: bool
-) -> None:
-    monkeypatch.setattr(os, "cpu_count", lambda: 4)
-    if text is not None:
-        (tmp_path / "loadavg").write_text(text)
-    assert machine.machine_is_busy(tmp_path / "loadavg") is is_busy

@@ -18,7 +18,7 @@ def open_cluster(
 ) -> Session:
     """Return a client's access to the cluster at ``address``, or to the one that is discovered.
 
-    ``silent_s_max``: see :func:`~map_reduce.server.bootstrap.first_answer`.
+    ``silent_s_max``: see :func:`~map_reduce.server.contact.contact_cluster`.
 
     Raises:
         NoNodeError: there is no cluster.

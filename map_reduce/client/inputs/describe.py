@@ -40,7 +40,7 @@ from map_reduce.errors import (
 )
 from map_reduce.files import Files
 from map_reduce.messages import Rows, TextFormat
-from map_reduce.readers.frames import FrameRows, is_frame, lazy_frame_method
+from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
 
 
 def list_inputs(data: Any) -> Sequence[Any]:
@@ -120,7 +120,7 @@ def describe_input(
             "as a str"
         )
     if is_frame(data):
-        rows = FrameRows.of(data)
+        rows = DataFrameRows.of(data)
         return ItemInput(rows, keyed=False, length=len(rows))
     if method := lazy_frame_method(data):
         raise InputTypeError(

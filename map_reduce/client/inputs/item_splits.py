@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.messages import InlineItems
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import LazyModule
@@ -132,15 +132,15 @@ def _extend_if_small(
     if len(pickle_items(first, 0, keyed)) * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))
-    return first.extended_by(more) if isinstance(first, FrameRows) else [*first, *more]
+    return first.extended_by(more) if isinstance(first, DataFrameRows) else [*first, *more]
 
 
 def _batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     """Return a function that takes the next ``count`` records."""
-    if isinstance(items.records, FrameRows):  # it is sent by columns
+    if isinstance(items.records, DataFrameRows):  # it is sent by columns
         rows, starts = items.records, [0]
 
-        def next_rows(count: int) -> FrameRows:
+        def next_rows(count: int) -> DataFrameRows:
             start = starts.pop()
             starts.append(start + count)
             return rows[start : start + count]  # type: ignore[no-any-return]

@@ -27,7 +27,7 @@ from map_reduce.client.inputs.sampling import SampleInput
 from map_reduce.errors import InputError
 from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import InlineItems, Split, UnreadFiles
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import LazyModule
 
@@ -69,7 +69,7 @@ def _sample_source(source: AnyInput | SampleInput) -> tuple[Split, ...]:
         return _thin_splits(tuple(readable))
     if isinstance(source, SampleInput):
         return sample_pieces(source)
-    if isinstance(source.records, FrameRows):
+    if isinstance(source.records, DataFrameRows):
         return sample_frame_rows(source.records)
     assert isinstance(source.records, ItemReservoir)
     return _to_split(source.records.sample())
@@ -80,7 +80,7 @@ def _thin_splits(splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX) ->
     return splits[:: -(-len(splits) // count_max) or 1]
 
 
-def sample_frame_rows(rows: FrameRows) -> tuple[InlineItems]:
+def sample_frame_rows(rows: DataFrameRows) -> tuple[InlineItems]:
     """Return some rows of a data frame."""
     every = -(-len(rows) // RECORDS_MAX) or 1
     records = [(index, row, "", index) for index, row in rows.sample(every)]

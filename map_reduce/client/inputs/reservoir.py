@@ -15,7 +15,7 @@ import msgspec
 
 from map_reduce.client.inputs.item_splits import stable_items
 from map_reduce.client.inputs.kinds import ItemInput
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 
 RECORDS_MAX = 4096
 
@@ -71,7 +71,7 @@ def with_reservoir(source: ItemInput) -> ItemInput:
 
     A data frame needs no reservoir, because any of its rows can be read later.
     """
-    if isinstance(source.records, FrameRows):
+    if isinstance(source.records, DataFrameRows):
         return source
     return msgspec.structs.replace(source, records=ItemReservoir(source), is_stable=True)
 

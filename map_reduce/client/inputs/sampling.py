@@ -19,7 +19,7 @@ from map_reduce.client.inputs.item_splits import CHUNK_BYTES_TARGET, TASKS_PER_S
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
-from map_reduce.readers.frames import FrameRows
+from map_reduce.readers.frames import DataFrameRows
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.lazy import LazyModule
 
@@ -178,7 +178,7 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
         taken_bytes += len(pickle_items(run, first, source.keyed))  # the size in the job
         pairs: Sequence[Any] = run
         if not source.keyed:
-            pairs = run.sample() if isinstance(run, FrameRows) else [*enumerate(run, first)]
+            pairs = run.sample() if isinstance(run, DataFrameRows) else [*enumerate(run, first)]
         pieces.append(InlineItems(pickle_items(pairs, first, True), len(pairs), first, True))
     count = sum(piece.count for piece in pieces)
     total_bytes = round(taken_bytes * total / max(1, count))
@@ -195,7 +195,7 @@ def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int
     if isinstance(records, Sequence):
         for start, end in zip(starts, ends, strict=True):
             run = records[start : min(end, start + size)]
-            yield start, run if isinstance(run, FrameRows) else list(run)
+            yield start, run if isinstance(run, DataFrameRows) else list(run)
         return
     source = stable_items(records)
     position = 0

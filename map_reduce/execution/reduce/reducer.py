@@ -26,7 +26,7 @@ from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments
 from map_reduce.execution.reduce.formatting import get_text_format, unwrap_reduce
 from map_reduce.execution.reduce.hash_check import check_hashes
 from map_reduce.execution.reduce.mergers import merge
-from map_reduce.execution.reduce.output import ResultWriter, TextWriter, write_lines
+from map_reduce.execution.reduce.output_writer import ResultWriter, TextWriter, write_lines
 from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.reduce.wrappers import (
     SKIPPED,

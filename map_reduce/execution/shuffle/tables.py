@@ -79,7 +79,8 @@ class SumTable:
             yield len(body), Segment.packed(body)
 
     def results(self) -> Iterator[tuple[bytes, int]]:
-        """Yield all keys as result parts (``reduce/output.py``), each with its number of keys."""
+        """Yield all keys as result parts (``reduce/output_writer.py``), each with its number of
+        keys."""
         for _, body, count in self._pickled(1, counts=False):
             yield body, count
 

@@ -177,7 +177,7 @@ class Executor:
         attempt = order.attempt
         with self._lock:
             master = self._state.masters().get(attempt.job_id)
-            refusal = self._state.stop(order)
+            refusal = self._state.stop_attempt(order)
         if refusal is not None:
             return refusal
         if master is not None:

@@ -44,7 +44,7 @@ IsWanted = Callable[[StartAttempt], bool]
 
 
 class InputFetcher(Protocol):
-    """Fetches what attempts need. A node uses :class:`Fetcher`."""
+    """Fetches what attempts need. A node uses :class:`NodeInputFetcher`."""
 
     def find_functions_file(self, job_id: str) -> Path | None:
         """Return the file with a job's functions, or None if it was not fetched."""
@@ -62,7 +62,7 @@ class InputFetcher(Protocol):
     def close(self) -> None: ...
 
 
-class Fetcher:
+class NodeInputFetcher:
     """Fetches for the attempts of one node.
 
     Args:

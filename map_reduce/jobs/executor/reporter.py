@@ -42,10 +42,10 @@ FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
 
 
 class ReportPost(Protocol):
-    """Sends reports in batches, as :class:`~map_reduce.transport.peers.Post` does."""
+    """Sends reports in batches, as :class:`~map_reduce.transport.batching.BatchSender` does."""
 
     def put(
-        self, peer: Address, key: Hashable, item: AttemptReport, heard: AnswerCallback
+        self, peer: Address, key: Hashable, item: AttemptReport, on_answer: AnswerCallback
     ) -> None: ...
 
     def has(self, peer: Address, key: Hashable) -> bool: ...

@@ -225,7 +225,7 @@ class ExecutorState:
             return self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
-    def stop(self, message: StopAttempt) -> No | None:
+    def stop_attempt(self, message: StopAttempt) -> No | None:
         """Forget an attempt, which is then ended. Returns a refusal if the order's epoch is old."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:

@@ -1,4 +1,4 @@
-"""Hold the requests of waiting clients until there is news.
+"""Holds the request of a waiting client until the state of its job changes.
 
 A client that waits for a job's end, its start, or the verdict on its functions sends one *long
 request*, which is answered when there is news. Handlers never wait. Instead, the transport waits,

@@ -111,7 +111,7 @@ def no_node(seconds: float) -> Failure:
     )
 
 
-def all_refuse(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
+def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
     """The failure of a job whose tasks no node has accepted for ``seconds``."""
     last = ""
     if last_refusal is not None:

@@ -36,7 +36,7 @@ class StallTimeout:
     ) -> Failure | None:
         """The failure of a job that has waited too long for its input or for nodes, else None."""
         bound_s, slots = self._no_node_s_max, nodes.slots_total
-        unreadable = None if nodes.readers_alive else queue.for_readers()
+        unreadable = None if nodes.readers_alive else queue.first_needing_reader()
         failure: Failure | None = None
         if unreadable is None:
             self._readable_s = now_s
@@ -47,6 +47,6 @@ class StallTimeout:
             self._served_s = now_s
         elif now_s - self._served_s > bound_s:
             if slots:
-                return job_failures.all_refuse(bound_s, self._last_refusal)
+                return job_failures.all_nodes_refused(bound_s, self._last_refusal)
             return job_failures.no_node(bound_s)
         return failure

@@ -64,7 +64,7 @@ class TaskQueue:
     def __iter__(self) -> Iterator[Task]:
         return chain(*self._restricted.values(), self._readers, self._anywhere)
 
-    def for_readers(self) -> Task | None:
+    def first_needing_reader(self) -> Task | None:
         """A waiting task that needs a node that sees the input files, or None."""
         for needs, queue in (*self._restricted.items(), (ANY_READER, self._readers)):
             if needs.reader and queue:

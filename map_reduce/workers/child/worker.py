@@ -68,7 +68,7 @@ from map_reduce.workers.frames import (
     encode_frame,
     worker_frame_reader,
 )
-from map_reduce.workers.interface import output_path, trace_path
+from map_reduce.workers.interface import output_path, trace_file_path
 from map_reduce.workers.memory_limits import MemoryBound, lower_limit
 from map_reduce.workers.oom_guard import oom_score_of_workers
 from map_reduce.workers.sockets import Socket
@@ -175,7 +175,7 @@ class WorkerProcess:
         mb_max = lower_limit(run.order.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
-                trace = TraceWriter(trace_path(run.folder, run.number))
+                trace = TraceWriter(trace_file_path(run.folder, run.number))
                 tracker.note = _trace_callback(trace)
             order = msgspec.structs.replace(run.order, memory_mb_max=mb_max)
             self._memory_limit = MemoryBound(mb_max)

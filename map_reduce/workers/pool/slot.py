@@ -41,7 +41,7 @@ from map_reduce.workers.frames import (
     Report,
     Run,
 )
-from map_reduce.workers.interface import Assignment, OutputData, output_path, trace_path
+from map_reduce.workers.interface import Assignment, OutputData, output_path, trace_file_path
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.forkserver_client import IMPORT_WAIT_S
@@ -289,7 +289,7 @@ class Slot:
                 worker.was_fast = time.monotonic() - began_s < FAST_ATTEMPT_S
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
-                    trace_path(folder, task.number).unlink(missing_ok=True)
+                    trace_file_path(folder, task.number).unlink(missing_ok=True)
                 self._recycle_after(task, message)
                 return message.outcome, output
             if isinstance(message, Report):
@@ -474,5 +474,5 @@ def _poll_timeout_ms(timeout_s: float) -> int:
 
 
 def _last_position(task: Assignment, folder: Path) -> crashes.AttemptPosition:
-    entry = trace_file.TraceEntry.parse(trace_file.read_trace(trace_path(folder, task.number)))
+    entry = trace_file.TraceEntry.parse(trace_file.read_trace(trace_file_path(folder, task.number)))
     return crashes.AttemptPosition(entry, task.current, task.records)

@@ -1,4 +1,4 @@
-"""Store a replica's records on disk, so that it is the same replica after a restart.
+"""Stores the Paxos state of a replica on disk, so that it is the same replica after a restart.
 
 Each change is appended to a journal. If many requests wait for the disk, one of them synchronises
 it for all appends so far, then the next one for all later appends (group commit). A journal that
