@@ -12,7 +12,7 @@ temporary folder, which is deleted with its node, nothing is synchronised.
 
 **Damage.** A file whose bytes do not match the digest in its name is moved to the folder
 ``set-aside`` and logged, and is no block any more. Opening the store finds wrong lengths;
-``verify`` finds the rest. People can inspect and delete the files in that folder.
+``delete_if_damaged`` finds the rest. People can inspect and delete the files in that folder.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ class DiskBlockStore(BlockStoreBase):
         part.touch()
         self._growing[part] = size_bytes
 
-    def bytes_of(self, name: str) -> bytes | None:
+    def bytes_in_memory(self, name: str) -> bytes | None:
         return None
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
@@ -203,7 +203,7 @@ class DiskBlockStore(BlockStoreBase):
         with self._lock:
             return name in self._refs or name in self._partial
 
-    def verify(self, name: str) -> BlockRef | None:
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
         with self._lock:
             ref = self._refs.get(name)
         if ref is None or not has_digest(ref):

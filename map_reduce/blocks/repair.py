@@ -256,7 +256,7 @@ class BlockRepair:
             case StorePiece(ref, offset, data):
                 return (yield UseDisk(partial(self._store_piece, ref, offset, data)))
             case VerifyBlock(name):
-                return (yield UseDisk(partial(self._store.verify, name)))
+                return (yield UseDisk(partial(self._store.delete_if_damaged, name)))
             case DiscardBlock(ref):
                 self._store.discard(ref.name)
             case DeleteJobBlocks(job):

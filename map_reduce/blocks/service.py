@@ -273,7 +273,7 @@ class _FileBuffer:
     def use_local_copy(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
         """Make the path a hard link to the store's own file, if that is undamaged. The bytes stay
         there if the store deletes the block."""
-        if checked and store.verify(ref.name) is not None:
+        if checked and store.delete_if_damaged(ref.name) is not None:
             raise BlockCorruptError(f"this node's copy of block {ref.name} was damaged")
         local = store.path_of(ref.name)
         if local is None:

@@ -36,7 +36,7 @@ class BlockStore(Protocol):
     def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
         """Store a whole block whose bytes need no check: they were made on this machine."""
 
-    def bytes_of(self, name: str) -> bytes | None:
+    def bytes_in_memory(self, name: str) -> bytes | None:
         """Return a whole block if it is in memory; otherwise None."""
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
@@ -55,7 +55,7 @@ class BlockStore(Protocol):
     def discard(self, name: str) -> None:
         """Delete one block if it exists."""
 
-    def verify(self, name: str) -> BlockRef | None:
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
         """Check a whole block against its digest. If it is damaged, remove it, log it, and return
         its reference. Otherwise, or if there is no such block or digest, return None."""
 
@@ -168,7 +168,7 @@ class MemoryBlockStore(BlockStoreBase):
             self._remove(ref.name)
             self._add(ref, data)
 
-    def bytes_of(self, name: str) -> bytes | None:
+    def bytes_in_memory(self, name: str) -> bytes | None:
         with self._lock:
             return self._whole.get(name)
 
@@ -193,7 +193,7 @@ class MemoryBlockStore(BlockStoreBase):
         with self._lock:
             return name in self._whole or name in self._partial
 
-    def verify(self, name: str) -> BlockRef | None:
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
         with self._lock:
             whole, ref = self._whole.get(name), self._refs.get(name)
         if whole is None or ref is None or not has_digest(ref) or digest_of(whole) == ref.digest:

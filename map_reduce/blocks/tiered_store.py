@@ -48,8 +48,8 @@ class TieredBlockStore:
                 return
             self._memory.adopt_bytes(ref, data)
 
-    def bytes_of(self, name: str) -> bytes | None:
-        return self._memory.bytes_of(name)
+    def bytes_in_memory(self, name: str) -> bytes | None:
+        return self._memory.bytes_in_memory(name)
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
         try:
@@ -78,8 +78,8 @@ class TieredBlockStore:
             self._memory.discard(name)
             self._disk.discard(name)
 
-    def verify(self, name: str) -> BlockRef | None:
-        return self._memory.verify(name) or self._disk.verify(name)
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
+        return self._memory.delete_if_damaged(name) or self._disk.delete_if_damaged(name)
 
     def refs(self) -> tuple[BlockRef, ...]:
         with self._demotion:  # a block that moves to disk is in one of the two

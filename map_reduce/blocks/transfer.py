@@ -63,7 +63,7 @@ from map_reduce.transport.effects import Ask, refusal
 
 
 def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
-    """Ask, and return a reply of one of ``kinds``.
+    """Send a request to a peer, and return its reply, which must be of one of ``kinds``.
 
     Raises:
         Unreachable: no reply came in time.

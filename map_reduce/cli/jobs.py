@@ -13,8 +13,8 @@ from map_reduce._version import PYTHON
 from map_reduce.cli.functions import load_function
 from map_reduce.cli.output import deliver_results, prepare_output
 from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
-from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.formatting import format_missing_nodes, printable, short_id
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.submission import SubmittedJob

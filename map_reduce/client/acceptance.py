@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.errors import (
     ClusterError,
 )

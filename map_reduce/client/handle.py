@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history.logs import LogLine
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results import destinations, save
-    from map_reduce.writers import arrow, formats, pandas_frames
+    from map_reduce.writers import arrow_table, formats, pandas_frames
 else:  # a small job that succeeds needs none of these
     explain = LazyModule("map_reduce.client.explain")
     interrupts = LazyModule("map_reduce.client.interrupts")
@@ -50,7 +50,7 @@ else:  # a small job that succeeds needs none of these
     replay = LazyModule("map_reduce.client.history.replay")
     destinations = LazyModule("map_reduce.client.results.destinations")
     save = LazyModule("map_reduce.client.results.save")
-    arrow = LazyModule("map_reduce.writers.arrow")
+    arrow_table = LazyModule("map_reduce.writers.arrow_table")
     pandas_frames = LazyModule("map_reduce.writers.pandas_frames")
     formats = LazyModule("map_reduce.writers.formats")
 
@@ -287,9 +287,9 @@ class JobHandle(StoredInput):
             ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
             MapReduceError: others, as :meth:`result` does.
         """
-        arrow.require_pyarrow()  # fails now if it is missing, not after the job has ended
+        arrow_table.require_pyarrow()  # fails now if it is missing, not after the job has ended
         results = self.result(timeout_s)
-        return arrow.build_table([*results], [*results.values()], names)
+        return arrow_table.build_table([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import list_cluster_jobs
-from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.formatting import printable, short_id
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob

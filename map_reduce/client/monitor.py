@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobProgress, JobTimer

@@ -33,7 +33,7 @@ import msgspec
 
 from map_reduce._version import PYTHON
 from map_reduce.client.acceptance import await_acceptance
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.line_numbers import needs_line_numbers

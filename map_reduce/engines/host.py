@@ -57,7 +57,7 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 
     The slices of its call, followed by ``passed``, are the bytes of the functions, of the split,
     and of the other input (``LocalInput.sources``), if there are any. ``tried``: the sites that
-    decline it (``search.py``).
+    decline it (``site_retries.py``).
     """
 
     order: StartAttempt

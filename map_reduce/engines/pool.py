@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
-from map_reduce.engines.search import Sites, SiteSearch
+from map_reduce.engines.site_retries import Sites, SiteSearch
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import (
     BlockItems,

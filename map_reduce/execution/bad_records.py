@@ -81,7 +81,7 @@ class BadRecordFilter:
         fault = Fault.RESOURCE if is_stale else classify_library_error(error)
         return self.doubts.is_bad(("file", path), fault, error)
 
-    def counts(self) -> dict[str, int]:
+    def snapshot_counters(self) -> dict[str, int]:
         """A copy of the counters, for :meth:`restore_counters`."""
         return dict(self._counters)
 

@@ -28,7 +28,7 @@ from map_reduce.readers import split_reader
 from map_reduce.readers.frames import RowsWithBadRecords
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.lines import Lines, PieceAt
-from map_reduce.readers.split_reader import files_in_split, lines_before, read_texts
+from map_reduce.readers.split_reader import files_in_split, lines_before, read_text_streams
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 
 
@@ -125,7 +125,7 @@ def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | N
         return
     bytes_before = 0
     for part in files_in_split(split):
-        for text in read_texts(part):
+        for text in read_text_streams(part):
             place = _describe_line_base(part, text.path)
             yield from _chunk_text(text.lines(), text.pieces, place, text.first_line, bytes_before)
         bytes_before += part.end - part.start
@@ -291,7 +291,7 @@ def _read_files(
     """Read several texts in turn. Record numbers start again in each, but positions continue."""
     bytes_before = 0
     for split in splits:
-        texts = read_texts(split)
+        texts = read_text_streams(split)
         path, next_line, has_started = split.path, split.first_line, False
         while True:
             try:

@@ -107,14 +107,14 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
                 "has set it, because its value cannot be pickled",
                 stacklevel=2,
             )
-        value = _resolve_change(current, change)
+        value = _apply_to_value(current, change)
         if value is not current:
             if isinstance(owner, types.ModuleType):
                 PROCESS.replaced.setdefault((owner.__name__, name), current)
             setattr(owner, name, value)
 
 
-def _resolve_change(current: Any, change: Any) -> Any:
+def _apply_to_value(current: Any, change: Any) -> Any:
     """Return the value that replaces ``current``."""
     if isinstance(change, dict):
         if hasattr(current, "__dict__") or hasattr(current, "__slots__"):

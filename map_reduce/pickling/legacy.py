@@ -24,38 +24,40 @@ if TYPE_CHECKING:
 _PREFIX = "map_reduce."
 
 
-def _moved(module: str, *names: str, **renamed: str) -> dict[str, tuple[str, str]]:
+def _entries_for(module: str, *names: str, **renamed: str) -> dict[str, tuple[str, str]]:
     """Return table entries for names that are in ``module`` today, unchanged or renamed."""
     return {old: (module, new) for old, new in ({name: name for name in names} | renamed).items()}
 
 
 FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
     # Ready-made reducers, and their partial results.
-    "reducers.base": _moved("reducers.ready_made", "named", "Reducer", "Part", "Left"),
-    "reducers.adding": _moved("reducers.ready_made", "_Total", "_TotalPart"),
-    "reducers.keeping": _moved("reducers.ready_made", "_DistinctPart", "_Nan"),
-    "reducers.ranking": _moved("reducers.ready_made", "_Top", "_TopPart", "top", "bottom"),
-    "ordering": _moved("util.ordering", "IncomparableError", "Ranked"),
+    "reducers.base": _entries_for("reducers.ready_made", "named", "Reducer", "Part", "Left"),
+    "reducers.adding": _entries_for("reducers.ready_made", "_Total", "_TotalPart"),
+    "reducers.keeping": _entries_for("reducers.ready_made", "_DistinctPart", "_Nan"),
+    "reducers.ranking": _entries_for("reducers.ready_made", "_Top", "_TopPart", "top", "bottom"),
+    "ordering": _entries_for("util.ordering", "IncomparableError", "Ranked"),
     # Inputs.
     "inputs": {},
-    "inputs.frames": _moved("readers.frames", "rows_of"),
-    "client.inputs": _moved("client.inputs.kinds", "no_map", "no_reduce"),
+    "inputs.frames": _entries_for("readers.frames", "rows_of"),
+    "client.inputs": _entries_for("client.inputs.kinds", "no_map", "no_reduce"),
     # Exceptions of user code.
-    "workers.telling": _moved("pickling.exceptions", "restore", "restore_own"),
+    "workers.telling": _entries_for("pickling.exceptions", "restore", "restore_own"),
     # The user's functions, classes and objects.
     "pickling.arrival": {
-        **_moved("pickling.arrival", Cargo="CodeBundle"),
-        **_moved("pickling.module_loader", "ModuleSource"),
+        **_entries_for("pickling.arrival", Cargo="CodeBundle"),
+        **_entries_for("pickling.module_loader", "ModuleSource"),
     },
-    "pickling.results": _moved("pickling.broadcast", "BroadcastDict", arrived="load_broadcast"),
+    "pickling.results": _entries_for(
+        "pickling.broadcast", "BroadcastDict", arrived="load_broadcast"
+    ),
     "pickling.objects": {
-        **_moved("pickling.objects", make="make_object", fill="fill_object"),
-        **_moved("pickling.classes", "make_class", "make_by_package", "make_enum"),
-        **_moved(
+        **_entries_for("pickling.objects", make="make_object", fill="fill_object"),
+        **_entries_for("pickling.classes", "make_class", "make_by_package", "make_enum"),
+        **_entries_for(
             "pickling.ctypes_objects", "make_library", "fill_library", tell_types="set_signature"
         ),
     },
-    "pickling.rebuild": _moved(
+    "pickling.rebuild": _entries_for(
         "pickling.rebuild",
         adjust="set_plain_attributes",
         alias_with_parameters="make_generic_alias",
@@ -82,12 +84,12 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
         with_subclasses="register_subclasses",
     ),
     # The functions of mrjob programs.
-    "mrjob.runner": _moved("mrjob.streaming", "StreamingJob"),
+    "mrjob.runner": _entries_for("mrjob.streaming", "StreamingJob"),
     "mrjob.tasks": {
-        **_moved("mrjob.program", "Program"),
-        **_moved("mrjob.setup_commands", "SetupCommands"),
-        **_moved("mrjob.uploads", SentFile="UploadedFile", SentFiles="UploadedFiles"),
-        **_moved(
+        **_entries_for("mrjob.program", "Program"),
+        **_entries_for("mrjob.setup_commands", "SetupCommands"),
+        **_entries_for("mrjob.uploads", SentFile="UploadedFile", SentFiles="UploadedFiles"),
+        **_entries_for(
             "mrjob.tasks",
             FileRun="FileLineMapper",
             MapRun="StepMapper",

@@ -158,7 +158,8 @@ def _has_header(rows: Rows) -> bool:
     return rows.named and not rows.columns
 
 
-def _cuts_text(sign: str, line: str) -> bool:
+def _breaks_cells(sign: str, line: str) -> bool:
+    """Return whether ``sign``, as the separator, would cut through brackets or quotes."""
     escaped = re.escape(sign)
     quoted_cell = rf'(?:^|(?<={escaped})) ?"(?:[^"]|"")*(?:"(?={escaped}|$)|\Z)'
     return any(
@@ -194,6 +195,6 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
         columns,
         fit=(complete + short / 2) / max(1, len(data)),
         is_readable=complete > 0 and readable >= len(data) * FIT_SHARE_MIN,
-        cuts_text=_cuts_text(sign, sample[0]),
+        cuts_text=_breaks_cells(sign, sample[0]),
         has_decimal_commas=bool(with_commas) and all(map(_DECIMAL_COMMA.fullmatch, with_commas)),
     )

@@ -1,4 +1,4 @@
-"""Reads a split of a file as texts: the bytes of the file itself, or of each member of an archive.
+"""Opens a split as streams of bytes: one for a plain file, or one for each file in an archive.
 
 A file can grow while a job reads it, as logs do. It is read up to its length at submission, which
 each split contains. If the length is the same, the time of the last change must be too. If the file
@@ -21,9 +21,9 @@ from map_reduce.readers.encoding_detection import DETECTION_BYTES
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.line_endings import LineEnds, line_ends
 from map_reduce.readers.lines import Lines, PieceAt
-from map_reduce.readers.storage.compression import detect_packing, unpack
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
+from map_reduce.readers.storage.unpacking import detect_packing, unpack
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -60,7 +60,7 @@ class Text(NamedTuple):
         return Lines(self.path, self.format, self.start, packed=self.packed, keep_bad=keep_bad)
 
 
-def read_texts(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
+def read_text_streams(split: FileText, piece_bytes: int = 0) -> Iterator[Text]:
     """Yield the texts of a split in order. Read each text before the next one.
 
     ``piece_bytes``: how much to read at a time.

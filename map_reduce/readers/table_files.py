@@ -27,8 +27,8 @@ from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.partition_columns import parse_partition_columns
 from map_reduce.readers.pyarrow_import import import_pyarrow
-from map_reduce.readers.storage.compression import detect_packing
 from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.storage.unpacking import detect_packing
 
 BUFFER_BYTES = 1 << 20
 

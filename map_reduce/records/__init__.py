@@ -6,7 +6,7 @@ Records are CASPaxos registers that keep their configuration inside the value; s
     record.py         how a record is named and created
     paxos.py          the acceptor and the proposer; quorums.py counts majorities
     service.py        runs the proposer on a node or a client; parallel.py sends its requests
-    replica.py        runs the acceptor on a node; store.py and disk.py keep what it accepts
+    replica.py        runs the acceptor on a node; store.py and disk_store.py keep its state
     lease.py          lets one master at a time change a record
     steps.py          the effects by which other procedures use records
     repair.py         replaces lost members (repair_plan.py), and buries records (tombstones.py)

@@ -1,4 +1,4 @@
-"""Finds, from outside the ring, the records that have lost members.
+"""Finds the records that have lost members, for the report of ``map-reduce ring``.
 
 Every node is asked which records it holds and who their members are. Of each record, the holder
 with the highest epoch is right, as far as one can know without a majority. A member counts as live

@@ -464,15 +464,15 @@ class PeerMaintenance(RingState):
             del self._asked_about[peer]
         wanted = [self.predecessor] if self.predecessor else []
         for peer in [*wanted, *asked_about]:
-            yield from self._ping_once(peer)
+            yield from self._ping_unless_failed(peer)
         for peer in self.successors[:PROBES_MAX]:
             if not self.suspects(peer):
                 break
-            yield from self._ping_once(peer)
+            yield from self._ping_unless_failed(peer)
         yield from self._gossip()
         yield from self._inquire()
 
-    def _ping_once(self, peer: Member) -> Procedure[None]:
+    def _ping_unless_failed(self, peer: Member) -> Procedure[None]:
         """Ping the peer unless it failed in this round: each failure costs a timeout."""
         if peer not in self._failed_this_round:
             yield from self._ping(peer)

@@ -35,7 +35,7 @@ from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall, Pickler
 from map_reduce.shipping import bytecode, monkeypatches, script
-from map_reduce.shipping.bytecode import inner_code, names_in
+from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.shipping.modules import ModuleSources
 from map_reduce.shipping.process_objects import (
     process_object_reducers,
@@ -439,7 +439,7 @@ class BundleBuilder:
             package = namespace.get("__package__") or ""
             for name in self._sources.require_imports(code, package):
                 self.add_used_module(sys.modules.get(name), code)
-            for name in names_in(code) & namespace.keys():
+            for name in names_and_strings_in(code) & namespace.keys():
                 if _is_module(namespace[name]) and not is_user_module(namespace[name]):
                     self.add_used_module(namespace[name], code)
             if namespace.get("__name__") in MAIN_NAMES and not _ANY_GLOBAL.isdisjoint(
@@ -450,7 +450,7 @@ class BundleBuilder:
     def add_code_by_value(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Do what :meth:`add_code` does, for code that is sent by value."""
         self.add_code(code, namespace)
-        self._names |= names_in(code)
+        self._names |= names_and_strings_in(code)
 
     def add_used_module(self, value: Any, code: types.CodeType) -> None:
         """Note what the code needs of a value, if that is a module."""

@@ -287,7 +287,7 @@ _DOTTED = _compile_dotted_pattern()
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def names_in(code: types.CodeType) -> frozenset[str]:
+def names_and_strings_in(code: types.CodeType) -> frozenset[str]:
     """Return the names and the strings in the code, and in all code that is defined in it."""
     names = {name for part in inner_code(code) for name in part.co_names}
     return frozenset(names | string_constants([(None, code)]))

@@ -28,7 +28,7 @@ from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import Pickler, replaced_original
 from map_reduce.pickling.state import KEEP, ObjectNode, PickledPiece, PieceReference
-from map_reduce.shipping.bytecode import inner_code, names_in
+from map_reduce.shipping.bytecode import inner_code, names_and_strings_in
 from map_reduce.util.lazy import LazyModule
 
 TYPE_CHECKING = False  # as in ``util/environment.py``
@@ -201,7 +201,7 @@ class Snapshot:
             if node.piece is not None:
                 todo += parts_for(self._writers[node.piece].references.used)
             if node.form == state.FUNCTION:
-                new = names_in(value.__code__) - names
+                new = names_and_strings_in(value.__code__) - names
                 names |= new
                 todo += (part for name in new for part in variables[name])
         return names, {part[0] for part in seen - {KEEP}}
@@ -213,7 +213,7 @@ class Snapshot:
             if type(value) is functools._lru_cache_wrapper and value.cache_info().currsize:
                 function = introspection.unwrap(value)
                 if type(function) is types.FunctionType:
-                    module, names = function.__module__, names_in(function.__code__)
+                    module, names = function.__module__, names_and_strings_in(function.__code__)
                     for variable in sorted(self._assigned):
                         owner, _, name = variable.rpartition(".")
                         if name in names and (owner == module or owner.split(".")[-1] in names):

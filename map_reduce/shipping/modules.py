@@ -26,7 +26,7 @@ from map_reduce.shipping.bytecode import (
     ImportStatement,
     find_imports,
     inner_code,
-    names_in,
+    names_and_strings_in,
 )
 from map_reduce.shipping.monkeypatches import added_builtins, frame_classes
 
@@ -99,7 +99,9 @@ class ModuleSources:
 
     def stream_paths(self) -> list[str]:
         """Return the paths of standard streams, such as /dev/stdout, that the code names."""
-        texts = " ".join(text for code in self._codes for text in names_in(code) if "/" in text)
+        texts = " ".join(
+            text for code in self._codes for text in names_and_strings_in(code) if "/" in text
+        )
         return [path for path in STREAM_PATHS if path in texts]
 
     def collect(self, contents: Mapping[str, Mapping[str, bytes]]) -> list[ModuleSource]:

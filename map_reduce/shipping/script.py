@@ -21,7 +21,7 @@ from map_reduce.shipping.bytecode import (
     find_imports,
     inner_code,
     iter_scopes,
-    names_in,
+    names_and_strings_in,
 )
 from map_reduce.util.gc_pause import get_thread_frame
 
@@ -193,7 +193,7 @@ def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
     main = sys.modules["__main__"]
     named = {*names}
     for code in script_code(main):
-        named |= names_in(code)
+        named |= names_and_strings_in(code)
     for value in [*vars(main).values()]:
         if issubclass(type(value), types.ModuleType):
             named.add(value.__name__)

@@ -218,7 +218,7 @@ def oom_score_of_workers() -> int:
 
 
 class LargestWorker(NamedTuple):
-    """The worker that uses most memory, and how much, with all that it has started.
+    """The worker that uses the most memory, counting that of its child processes.
 
     ``filled_bytes``: what all workers use beyond idle ones. All are 0 if a worker of another node
     in the same container uses more.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import OutputError, shortened
-from map_reduce.writers.arrow import build_table, require_pyarrow
+from map_reduce.writers.arrow_table import build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""

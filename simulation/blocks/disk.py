@@ -157,7 +157,7 @@ class Store:
         self._disk.remove(name)
         self._changed(name)
 
-    def verify(self, name: str) -> BlockRef | None:
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
         """Set a damaged block aside, and return its reference."""
         file = self._disk.files.get(name)
         if file is None or file.sound:

@@ -209,7 +209,7 @@ def test_a_node_reads_its_own_copy_without_asking(replicas):
 def test_a_node_that_stays_alone_checks_no_digest(monkeypatch, tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     monkeypatch.setattr(store, "put_piece", None)
-    monkeypatch.setattr(store, "verify", None)
+    monkeypatch.setattr(store, "delete_if_damaged", None)
     peers = Peers(MemoryTransport(MemoryNetwork()), timeout_s=1, me=MEMBERS[0])
     blocks = RingBlocks(peers, lambda target: MEMBERS[:1], replicas=5, store=store, alone=True)
     ref = blocks.put("job/x", b"hello")
@@ -223,10 +223,10 @@ def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_pat
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )
     store.adopt_bytes(BlockRef("job/x", 5, UNCHECKED), b"hello")
-    assert store.verify("job/x") is None
-    assert store.bytes_of("job/x") == b"hello"
+    assert store.delete_if_damaged("job/x") is None
+    assert store.bytes_in_memory("job/x") == b"hello"
     assert store.path_of("job/x").read_bytes() == b"hello"
-    assert store.verify("job/x") is None
+    assert store.delete_if_damaged("job/x") is None
 
 
 def test_a_block_without_a_checked_digest_is_refused_from_another_node(tmp_path):

@@ -30,7 +30,7 @@ def test_bytes_in_memory_are_counted_and_read_with_the_lock_held():
 
     store = Checked()
     store.adopt_bytes(block("job/a", b"hello"), b"hello")
-    assert store.bytes_of("job/a") == b"hello"
+    assert store.bytes_in_memory("job/a") == b"hello"
     assert store.read("job/a", 1, 2) == (b"el", 5)
     assert (store.usage(), store.held_bytes) == ((1, 5), 5)
 

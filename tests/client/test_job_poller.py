@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.messages import GetJob, JobStatus, Message, NoJob, Progress
 from map_reduce.messages.identifiers import Address, Member

@@ -110,8 +110,8 @@ def test_bytes_are_adopted(store):
     name = "job/map/0.0"
     store.adopt_bytes(BlockRef(name, 5, b""), b"hello")
     assert store.read(name, 1, 3) == (b"ell", 5)
-    assert store.bytes_of(name) in (b"hello", None)
-    assert store.bytes_of("job/map/1.0") is None
+    assert store.bytes_in_memory(name) in (b"hello", None)
+    assert store.bytes_in_memory("job/map/1.0") is None
     assert store.usage() == (1, 5)
     assert store.refs() == ()
     path = store.path_of(name)
@@ -126,13 +126,13 @@ def test_adopted_bytes_stay_in_memory_while_there_is_room(tmp_path):
     store = TieredBlockStore(disk, memory_bytes_max=8)
     for name in ("a", "b", "c"):
         store.adopt_bytes(BlockRef(name, 4, b""), b"1234")
-    assert [store.bytes_of(name) for name in ("a", "b", "c")] == [b"1234", b"1234", None]
+    assert [store.bytes_in_memory(name) for name in ("a", "b", "c")] == [b"1234", b"1234", None]
     assert disk.usage() == (1, 4)
     assert store.read("c", 0, 9) == (b"1234", 4)
     store.discard("a")
-    assert store.bytes_of("a") is None
+    assert store.bytes_in_memory("a") is None
     store.adopt_bytes(BlockRef("d", 4, b""), b"5678")
-    assert store.bytes_of("d") == b"5678"
+    assert store.bytes_in_memory("d") == b"5678"
     store.close()
 
 
@@ -231,18 +231,18 @@ def damage(store, tmp_path, name):
 def test_a_damaged_block_is_put_out_of_use_and_may_be_sent_again(store, tmp_path, size, caplog):
     ref = block("x", bytes(size))
     store.put_piece(ref, 0, bytes(size))
-    assert store.verify("x") is None
-    assert store.verify("y") is None
+    assert store.delete_if_damaged("x") is None
+    assert store.delete_if_damaged("y") is None
     assert not caplog.records
     damage(store, tmp_path, "x")
-    assert store.verify("x") == ref
+    assert store.delete_if_damaged("x") == ref
     assert "block x" in caplog.text
     assert store.refs() == ()
     with pytest.raises(BlockMissingError):
         store.read("x", 0, 1)
-    assert store.verify("x") is None
+    assert store.delete_if_damaged("x") is None
     assert store.put_piece(ref, 0, bytes(size))
-    assert store.verify("x") is None
+    assert store.delete_if_damaged("x") is None
     assert store.read("x", 0, size)[0] == bytes(size)
 
 
@@ -250,7 +250,7 @@ def test_a_block_without_a_digest_never_counts_as_damaged(store, tmp_path):
     path = tmp_path / "out"
     path.write_bytes(b"hello")
     store.adopt_file(BlockRef("job/map/0.0", 5, b""), path)
-    assert store.verify("job/map/0.0") is None
+    assert store.delete_if_damaged("job/map/0.0") is None
     assert store.read("job/map/0.0", 0, 5)[0] == b"hello"
 
 
@@ -283,7 +283,7 @@ def test_a_file_that_vanished_is_noticed(tmp_path, caplog):
     ref = block("a", b"content")
     store.put_piece(ref, 0, b"content")
     store.path_of("a").unlink()
-    assert store.verify("a") == ref
+    assert store.delete_if_damaged("a") == ref
     assert "gone" in caplog.text
     assert store.refs() == ()
 

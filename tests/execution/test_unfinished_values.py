@@ -7,7 +7,7 @@ from execution_runs import attempt, items_split, patch_everywhere, reduce_work, 
 from test_spilling import Tight
 
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.shuffle.references import objects_in_use, positions_with
+from map_reduce.execution.shuffle.values_in_use import objects_in_use, positions_with
 from map_reduce.messages import Failed, MapWork
 
 SESSIONS = 3000

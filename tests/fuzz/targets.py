@@ -164,7 +164,7 @@ def pieces(data: bytes) -> None:
                 start = offset % 70
                 piece = content[start : start + length % 65] if operation % 8 else data[:length]
                 if store.put_piece(ref, start - (operation == 5), piece):
-                    assert store.bytes_of(ref.name) is not None
+                    assert store.bytes_in_memory(ref.name) is not None
         except (BlockMissingError, BlockCorruptError, ProtocolError):
             continue
 

@@ -18,7 +18,7 @@ import pytest
 
 from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError

@@ -289,7 +289,7 @@ def test_a_small_map_output_is_kept_without_a_file_and_found_by_a_new_master(tie
         end(pool, order(task), MapOutput("", (len(created),), Counts()), created)
         assert world.reported.acquire(timeout=WAIT_S)
     mapped = [message.outcome.name for message in world.received]
-    assert [store.bytes_of(name) for name in mapped] == [b"segment", b""]
+    assert [store.bytes_in_memory(name) for name in mapped] == [b"segment", b""]
     world.answer = None
     answer = attempts.adopt(adoption(outputs=(OutputKey(0, 0, 1), OutputKey(7, 0, 1))))
     assert answer.lost == (OutputKey(7, 0, 1),)

@@ -50,7 +50,7 @@ def test_every_byte_comes_to_its_place_whatever_fails_and_in_whatever_order(shap
         if run is not None:
             assert run.node == node
             assert 0 < run.length_bytes <= bytes_max
-            rows = plan.request(run).rows
+            rows = plan.message_for(run).rows
             assert sum(length for _, _, length in rows) == run.length_bytes
             under_way.append(run)
         elif under_way:
@@ -58,7 +58,7 @@ def test_every_byte_comes_to_its_place_whatever_fails_and_in_whatever_order(shap
             if data.draw(st.booleans()):
                 plan.put_back(run)
                 continue
-            request = plan.request(run)
+            request = plan.message_for(run)
             reply = b"".join(content(request.prefix + n, o, size) for n, o, size in request.rows)
             file[len(file) :] = bytes(max(0, run.at + len(reply) - len(file)))
             file[run.at : run.at + len(reply)] = reply

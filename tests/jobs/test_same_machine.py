@@ -223,7 +223,7 @@ def test_an_output_in_memory_has_no_file(nodes_at):
     assert locate_files(nodes.store, nodes.address, names) == FilePlaces(
         (FilePlace("", 0, 0, 0),) * 2
     )
-    assert nodes.store.bytes_of(source.name) is not None
+    assert nodes.store.bytes_in_memory(source.name) is not None
 
 
 def test_a_node_outside_loopback_names_no_file(nodes_at):

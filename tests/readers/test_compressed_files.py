@@ -25,7 +25,7 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput, describe_record, read_batches
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
-from map_reduce.readers.storage.compression import detect_packing
+from map_reduce.readers.storage.unpacking import detect_packing
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -20,7 +20,7 @@ from map_reduce.errors import OutputError
 from map_reduce.readers import placeholders
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.testing import sequential
-from map_reduce.writers.arrow import build_table
+from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.text import line_formatter
 
 FINE = pd.Timestamp("2024-03-09 12:30:00.000007001", tz="Europe/Oslo")

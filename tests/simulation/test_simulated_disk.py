@@ -25,7 +25,7 @@ steps = st.one_of(
         st.just("put"), st.sampled_from([*REFS, *LIES]), st.integers(0, 6), st.integers(0, 6)
     ),
     st.tuples(st.just("read"), names, st.integers(0, 7), st.integers(0, 7)),
-    st.tuples(st.sampled_from(["discard", "verify", "ref_of"]), names),
+    st.tuples(st.sampled_from(["discard", "delete_if_damaged", "ref_of"]), names),
     st.tuples(st.just("delete_prefix"), st.sampled_from(["a/", "b/", ""])),
     st.tuples(st.just("reopen")),
     st.tuples(st.just("spoil"), names, st.booleans()),

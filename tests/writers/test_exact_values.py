@@ -37,7 +37,7 @@ from map_reduce.execution.batches import read_batches
 from map_reduce.files import Parquet
 from map_reduce.readers import tables
 from map_reduce.readers.lines import Undecodable
-from map_reduce.writers.arrow import build_table
+from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.pandas_frames import to_pandas
 from map_reduce.writers.text import line_formatter
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from map_reduce.errors import OutputError
-from map_reduce.writers.arrow import build_table, check_fits_table
+from map_reduce.writers.arrow_table import build_table, check_fits_table
 
 
 class Place(NamedTuple):

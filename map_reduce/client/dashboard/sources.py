@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
-from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.client.dashboard.views import (
     job_entry,

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs, resolve_job_id
-from map_reduce.client.cluster.poller import JobPoller
 from map_reduce.client.explain import Explanation, JobReport, explain_measured
 from map_reduce.client.failures import to_exception
 from map_reduce.client.formatting import (

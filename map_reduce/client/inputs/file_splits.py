@@ -34,10 +34,10 @@ from map_reduce.readers.split_reader import (
     open_split,
     read_downloaded_texts,
     read_pipe_texts,
-    read_texts,
+    read_text_streams,
 )
-from map_reduce.readers.storage.compression import detect_packing
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
+from map_reduce.readers.storage.unpacking import detect_packing
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -262,7 +262,7 @@ def _split_by_scanning(
     if parts < 2:
         return [whole]
     try:
-        texts = read_texts(whole, COMPRESSION_PROBE_BYTES)
+        texts = read_text_streams(whole, COMPRESSION_PROBE_BYTES)
         text = next(texts, None)
         if text is None or text.path != whole.path:  # an archive
             return [whole]
@@ -338,7 +338,7 @@ def read_file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | Unrea
             else:
                 with _open_input(path, files) as (_, whole, _):
                     pass
-                texts = read_texts(whole, block_bytes)
+                texts = read_text_streams(whole, block_bytes)
             for text in texts:
                 try:
                     yield from _to_blocks((text,))
@@ -355,7 +355,7 @@ def read_file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | Unrea
 
 def read_split_blocks(split: FileText, block_bytes: int) -> Iterator[TextBlock]:
     """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
-    return _to_blocks(read_texts(split, block_bytes))
+    return _to_blocks(read_text_streams(split, block_bytes))
 
 
 def _to_blocks(texts: Iterable[Text]) -> Iterator[TextBlock]:

@@ -12,8 +12,8 @@ from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.encoding_detection import DETECTION_BYTES, detect_encoding
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_endings import line_ends
-from map_reduce.readers.storage.compression import detect_packing
 from map_reduce.readers.storage.local import OpenFile, read_tail, tail_checksum, unreadable_error
+from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.util.lazy import LazyLogger
 
 log = LazyLogger(__name__)

@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.client.cluster.poller import JobPoller
+from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,

@@ -218,7 +218,7 @@ def _compress(path: Path, packing: str) -> None:
 
 
 def _convert_to_parquet(written: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    from map_reduce.writers.arrow import build_table
+    from map_reduce.writers.arrow_table import build_table
     from map_reduce.writers.parquet import write_parquet
 
     def tables(path: Path) -> Iterator[Any]:

@@ -1,6 +1,6 @@
 """Keeps values that map can still change out of a combiner and out of a spill.
 
-A value is *unfinished* while user code holds a reference to it (``shuffle/references.py``). It
+A value is *unfinished* while user code holds a reference to it (``shuffle/values_in_use.py``). It
 stays in memory as an object. So do the later values of its key, since a key's values have to stay
 in order.
 
@@ -23,13 +23,13 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.references import (
+from map_reduce.execution.shuffle.serialization import dumps_unread
+from map_reduce.execution.shuffle.values_in_use import (
     can_change,
     externally_referenced,
     objects_in_use,
     positions_with,
 )
-from map_reduce.execution.shuffle.serialization import dumps_unread
 
 PAIRS_PER_OBJECT_MAX = 4
 """Keeping this many pairs for each object that user code holds adds little to its own memory."""

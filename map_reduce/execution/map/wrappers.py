@@ -72,7 +72,7 @@ class SkippingMap:
         if (bad := self._known_as_bad(record)) is not None:
             bad_records.skip("map", bad)
             return []
-        counters, pair = bad_records.counts(), NO_PAIR
+        counters, pair = bad_records.snapshot_counters(), NO_PAIR
         try:
             pairs = []
             for pair in self._function(key, record):

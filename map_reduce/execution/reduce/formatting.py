@@ -42,7 +42,7 @@ class FormattingReduce:
 def _choose_formatter(form: str) -> Callable[[Any, Any], Any]:
     if form != "parquet":
         return line_formatter(form)
-    from map_reduce.writers.arrow import check_fits_table  # late: few jobs write Parquet
+    from map_reduce.writers.arrow_table import check_fits_table  # late: few jobs write Parquet
 
     return check_fits_table
 

@@ -225,7 +225,7 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
-        from map_reduce.writers.arrow import build_table  # late: few jobs need it
+        from map_reduce.writers.arrow_table import build_table  # late: few jobs need it
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
         pickled_part = super().finish()

@@ -64,7 +64,7 @@ class SkippingReduce:
         if known is not None and _is_same_key(known, key):
             bad_records.skip("reduce", known.bad)
             return SKIPPED
-        counters = bad_records.counts()
+        counters = bad_records.snapshot_counters()
         try:
             result = read_iterator(self._function(key, values))
             if (

@@ -5,8 +5,8 @@ its values anew. Mutable values (dicts, lists, objects) must behave as in a list
 piece that leaves memory is treated like this:
 
 - If its values have changed, it is written again.
-- Values that user code still holds (``references.py``) are *pinned*: they stay in memory, and take
-  their places whenever the piece is read. From time to time the pins are checked, and released
+- Values that user code still holds (``values_in_use.py``) are *pinned*: they stay in memory, and
+  take their places whenever the piece is read. From time to time the pins are checked, and released
   values go back to the file.
 
 Sorting writes the values to another file. Pinned values are in both. Of the others there are two
@@ -26,13 +26,13 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from map_reduce.execution.shuffle.references import (
+from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.execution.shuffle.values_in_use import (
     Objects,
     can_change,
     objects_in_use,
     positions_with,
 )
-from map_reduce.execution.shuffle.serialization import dump_lists, load
 
 PIECES_KEPT = 8
 """How many pieces are in memory, for all keys of a partition."""

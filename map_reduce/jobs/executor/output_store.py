@@ -59,7 +59,9 @@ class OutputStore:
 
     def has(self, name: str) -> bool:
         """Whether this node has the map output with this name."""
-        return self._store.bytes_of(name) is not None or self._store.path_of(name) is not None
+        return (
+            self._store.bytes_in_memory(name) is not None or self._store.path_of(name) is not None
+        )
 
     def put(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[Outcome]:
         """Store an attempt's output. Returns the outcome with the name of the stored block."""

@@ -105,7 +105,7 @@ class ShuffleClient:
         for number, source in enumerate(work.sources):
             if source.node != self._peers.member.address:
                 elsewhere.append(number)
-            elif (data := self._store.bytes_of(source.name)) is not None:
+            elif (data := self._store.bytes_in_memory(source.name)) is not None:
                 small[number] = data[source.offset : source.offset + source.length_bytes]
                 if len(small[number]) < source.length_bytes:
                     raise LostSource(source, _missing_block(source))
@@ -191,7 +191,7 @@ class ShuffleClient:
         try:
             reply = self._peers.request(
                 run.node,
-                plan.request(run),
+                plan.message_for(run),
                 Ranges,
                 NoBlock,
                 timeout_s=timeout_s(length_bytes),

@@ -124,7 +124,8 @@ class FetchPlan:
         """Note that all bytes of a run are written."""
         self.left_bytes -= run.length_bytes
 
-    def request(self, run: FetchRequest) -> GetRanges:
+    def message_for(self, run: FetchRequest) -> GetRanges:
+        """Return the message that asks a node for the parts of a request."""
         rows = (
             (self._work.rows[part.number][1], part.offset, part.length_bytes) for part in run.parts
         )

@@ -44,7 +44,7 @@ def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlace
 
 
 def _place(store: BlockStore, name: str) -> FilePlace:
-    if store.bytes_of(name) is not None:  # path_of() would write it to disk
+    if store.bytes_in_memory(name) is not None:  # path_of() would write it to disk
         return NOWHERE
     path = store.path_of(name)
     try:

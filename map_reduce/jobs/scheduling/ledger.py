@@ -170,8 +170,8 @@ class Ledger:
         self.finals_missing = len(self.finals) - self.replaced
         self.reduce_planned = True
 
-    def cut_again(self, slots: int) -> bool:
-        """Replace the reduce tasks by as many as can be of use, because keys are slow.
+    def repartition_reduces(self, slots: int) -> bool:
+        """Divide the partitions among more reduce tasks, so that slow keys use all slots.
 
         Returns False if that gives no more tasks, or if one has ended or failed. The old tasks keep
         their numbers and lose their partitions, so that no attempt can be taken for one at a new

@@ -469,7 +469,7 @@ class JobScheduler:
             if not self.ledger.is_single or self.ledger.partitions == 1 or task.endings:
                 return
             self.ledger.reduces_per_slot = PARTITIONS_PER_SLOT
-        elif not self.ledger.cut_again(self.nodes.slots_total):
+        elif not self.ledger.repartition_reduces(self.nodes.slots_total):
             return
         for attempt in list(self.attempts.values()):
             self._drop(attempt, stop=True)

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.readers.storage.compression import unpack
 from map_reduce.readers.storage.streams import Stream
+from map_reduce.readers.storage.unpacking import unpack
 
 PIECE_BYTES = 1 << 18
 """How much is read or decoded at a time."""

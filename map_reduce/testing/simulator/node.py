@@ -169,7 +169,7 @@ class SimulatedJobService:
         return None
 
     def has_output(self, name: str) -> bool:
-        return self._store.bytes_of(name) is not None
+        return self._store.bytes_in_memory(name) is not None
 
     def end(self, job_id: str, blocks: bool) -> None:
         self._has_ended = True

@@ -37,8 +37,8 @@ from map_reduce.execution.shuffle.pairs import (
     are_mostly_different,
     are_totally_ordered,
 )
-from map_reduce.execution.shuffle.references import can_change, has_repeated_objects
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
+from map_reduce.execution.shuffle.values_in_use import can_change, has_repeated_objects
 from map_reduce.util.native import compiled
 
 PAIRS_AT_A_TIME = 1 << 10

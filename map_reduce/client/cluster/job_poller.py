@@ -1,4 +1,4 @@
-"""Polls the status of one job, whichever node is its master."""
+"""Sends the requests for the status of one job, to whichever node is its master."""
 
 from __future__ import annotations
 
