@@ -123,115 +123,6 @@ table_add_from(Table *table, PyObject *pairs)
     }
 }
 
-/* Pairs that are staged, and must not be freed until they are added. */
-typedef struct {
-    PyObject *pairs[GROUP];
-    int count;
-} PendingPairs;
-
-/* Add the pending pairs. 1: all were added; 0: the first that is still pending was refused; -1: an exception. */
-static int
-add_pending(Table *table, PendingPairs *pending)
-{
-    int count = pending->count, added = add_staged(table);
-    pending->count = 0;
-    for (int at = 0; at < count; at++) {
-        if (added < 0 || at < added) {
-            Py_DECREF(pending->pairs[at]);
-        }
-        else {
-            pending->pairs[pending->count++] = pending->pairs[at];
-        }
-    }
-    if (added < 0) {
-        PyErr_NoMemory();
-        return -1;
-    }
-    return pending->count == 0;
-}
-
-/* Add the pairs of a list from index ``done`` on; returns as add_pending. The last ones can remain pending. */
-static int
-stage_list(Table *table, PendingPairs *pending, PyObject *pairs, Py_ssize_t *done)
-{
-    LastValue seen = {NULL, 0};
-    while (*done < PyList_GET_SIZE(pairs)) {
-        PyObject *pair = PyList_GET_ITEM(pairs, *done);
-        if (!stage_pair(table, pair, &seen)) {
-            return 0;
-        }
-        pending->pairs[pending->count++] = Py_NewRef(pair);
-        ++*done;
-        int all = pending->count < GROUP ? 1 : add_pending(table, pending);
-        if (all <= 0) {
-            return all;
-        }
-        if (*done % GROUP == 0) {
-            seen.object = NULL; /* another thread can free it meanwhile */
-            if (yield_periodically(*done) < 0) {
-                return -1;
-            }
-        }
-    }
-    return 1;
-}
-
-/* As PyIter_Next, but without a call into the interpreter's library for each item. */
-static inline PyObject *
-next_of(PyObject *iterator)
-{
-    PyObject *item = Py_TYPE(iterator)->tp_iternext(iterator);
-    if (item == NULL && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_StopIteration)) {
-        PyErr_Clear();
-    }
-    return item;
-}
-
-static PyObject *
-table_add_mapped(Table *table, PyObject *args)
-{
-    PyObject *map, *keys, *values, *record[2], *pairs = NULL;
-    if (!PyArg_ParseTuple(args, "OOO", &map, &keys, &values) || !PyIter_Check(keys) || !PyIter_Check(values)) {
-        return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_TypeError, "keys and values must be iterators");
-    }
-    PendingPairs pending = {.count = 0};
-    Py_ssize_t calls = 0, done = 0;
-    int all = 1;
-    vectorcallfunc call = PyFunction_Check(map) ? PyVectorcall_Function(map) : PyObject_Vectorcall;
-    while (all > 0 && (record[0] = next_of(keys)) != NULL) {
-        if ((record[1] = next_of(values)) == NULL) {
-            Py_DECREF(record[0]);
-            break;
-        }
-        done = 0;
-        Py_XSETREF(pairs, call(map, record, 2, NULL));
-        Py_DECREF(record[0]);
-        Py_DECREF(record[1]);
-        all = pairs == NULL || yield_periodically(++calls) < 0 ? -1
-              : PyList_CheckExact(pairs)            ? stage_list(table, &pending, pairs, &done)
-                                                    : 0;
-    }
-    if (!PyErr_Occurred() && add_pending(table, &pending) > 0 && all > 0) {
-        Py_XDECREF(pairs);
-        Py_RETURN_NONE;
-    }
-    PyObject *left = PyErr_Occurred() ? NULL : PyList_New(pending.count);
-    for (int at = 0; at < pending.count; at++) {
-        if (left != NULL) {
-            PyList_SET_ITEM(left, at, pending.pairs[at]);
-        }
-        else {
-            Py_DECREF(pending.pairs[at]);
-        }
-    }
-    table->staged = 0;
-    if (left == NULL) {
-        Py_XDECREF(pairs);
-        return NULL;
-    }
-    return Py_BuildValue("(NNn)", left, pairs, done);
-}
-
 static int
 make_room_in_log(Table *table, Log *log)
 {
@@ -537,7 +428,6 @@ table_held_bytes(PyObject *Py_UNUSED(type), PyObject *Py_UNUSED(none))
 static PyMethodDef methods[] = {
     METHOD(add, METH_O),
     METHOD(add_from, METH_O),
-    METHOD(add_mapped, METH_VARARGS),
     METHOD(group, METH_O),
     METHOD(logged, METH_NOARGS),
     METHOD(listed, METH_NOARGS),

@@ -18,10 +18,8 @@ from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from map_reduce.transport import authority
-else:
-    authority = LazyModule(
-        "map_reduce.transport.authority"
-    )  # it needs an extra, but `show` does not
+else:  # it needs an extra, but `show` does not
+    authority = LazyModule("map_reduce.transport.authority")
 
 
 def init_authority(options: argparse.Namespace) -> int:

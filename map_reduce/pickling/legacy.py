@@ -39,7 +39,7 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
     # Inputs.
     "inputs": {},
     "inputs.frames": _entries_for("readers.frames", "rows_of"),
-    "client.inputs": _entries_for("client.inputs.kinds", "no_map", "no_reduce"),
+    "client.inputs": _entries_for("client.inputs.dataset", "no_map", "no_reduce"),
     # Exceptions of user code.
     "workers.telling": _entries_for("pickling.exceptions", "restore", "restore_own"),
     # The user's functions, classes and objects.

@@ -184,11 +184,11 @@ class ClusterConfig(_Settings):
         """Return the settings as plain values, for comparison between nodes."""
         return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
-    def differs_from(self, other: Mapping[str, object], where: str) -> str:
-        """Return advice about the first setting that differs from ``other``; "" if none does.
+    def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
+        """Return advice about the first setting that differs from ``theirs``; "" if none does.
         Settings that an older version lacks count as their defaults."""
         for setting in fields(self):
-            here, there = getattr(self, setting.name), other.get(setting.name, setting.default)
+            here, there = getattr(self, setting.name), theirs.get(setting.name, setting.default)
             if here != there:
                 return (
                     f"{setting.name} is {here} here and {there} {where}; set "

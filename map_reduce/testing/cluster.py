@@ -356,7 +356,7 @@ class ChaosCluster:
         return report.whole and members == {node.address for node in self.running}
 
     def await_report(
-        self, holds: Callable[[RingReport], bool], condition: str, timeout_s: float
+        self, holds: Callable[[RingReport], bool], what: str, timeout_s: float
     ) -> RingReport:
         """Ask for the state of the ring until ``holds`` is true. Raises ClusterError after
         ``timeout_s``."""
@@ -372,7 +372,7 @@ class ChaosCluster:
                     return report
                 last = format_ring_report(report)
             if time.monotonic() > deadline_s:
-                raise ClusterError(f"not within {timeout_s:g} s: {condition}\n{last}{self.told()}")
+                raise ClusterError(f"not within {timeout_s:g} s: {what}\n{last}{self.told()}")
             time.sleep(POLL_S)
 
     def dump_stacks(self) -> None:

@@ -41,13 +41,6 @@ class CompiledTable(Protocol):
         """Add pairs from an iterator. Return their number, or a tuple of those that the caller must
         add before all later ones."""
 
-    def add_mapped(
-        self, map: Callable[[Any, Any], Any], keys: Iterator[Any], values: Iterator[Any], /
-    ) -> tuple[list[Any], Any, int] | None:
-        """Call ``map`` with each key and value, and add the pairs in the lists that it returns.
-        None: all were added. Otherwise the caller must go on: with some pairs, then with the last
-        result of ``map`` from this index on, and then with the remaining records."""
-
     def group(self, pairs: Any, /) -> int | None:
         """Append the values of a list of pairs, of any type, to their keys. Only for a table that
         counts, and to which pairs are added in no other way. None: all were taken; otherwise the

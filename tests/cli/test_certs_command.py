@@ -202,5 +202,6 @@ def test_without_the_cryptography_package(
     run("init")
     monkeypatch.setitem(sys.modules, "cryptography", None)
     monkeypatch.delitem(sys.modules, "map_reduce.transport.authority")
+    monkeypatch.delitem(sys.modules, "map_reduce.transport.certificates")
     assert "pip install 'map-reduce[certs]'" in run("issue", "n1", "--host", "::1", status=2)
     assert "authority" in run("show")

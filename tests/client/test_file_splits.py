@@ -20,7 +20,7 @@ from map_reduce.client.inputs.file_splits import plan_file_splits, read_file_blo
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
-from map_reduce.readers import lines as encoding
+from map_reduce.readers import line_endings
 from map_reduce.readers.split_reader import lines_before
 
 CONTENTS = st.lists(
@@ -275,14 +275,14 @@ def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, 
     path = write(tmp_path, "a", b"line\n" * 1000)
     together = threading.Barrier(4, timeout=60)
     here = threading.local()
-    real = encoding.count_line_ends
+    real = line_endings.count_line_ends
 
     def counted(*arguments):
         if not hasattr(here, "met"):
             here.met = together.wait()
         return real(*arguments)
 
-    monkeypatch.setattr(encoding, "count_line_ends", counted)
+    monkeypatch.setattr(line_endings, "count_line_ends", counted)
     splits = plan_file_splits(describe_input(path), 2).splits
     assert len(splits) > 100
     assert all(split.first_line * 5 == split.start for split in splits)
@@ -293,7 +293,7 @@ def test_an_error_in_any_counting_thread_is_raised(
     small, four_processors, tmp_path, monkeypatch, error
 ):
     path = write(tmp_path, "a", b"line\n" * 1000)
-    real = encoding.count_line_ends
+    real = line_endings.count_line_ends
     failing = threading.Event()
 
     def counted(*arguments):
@@ -303,7 +303,7 @@ def test_an_error_in_any_counting_thread_is_raised(
         assert failing.wait(60)  # so that there is something left for it to count
         return real(*arguments)
 
-    monkeypatch.setattr(encoding, "count_line_ends", counted)
+    monkeypatch.setattr(line_endings, "count_line_ends", counted)
     with pytest.raises(InputUnreadableError if error.args else MemoryError):
         plan_file_splits(describe_input(path), 2)
 
@@ -323,12 +323,12 @@ def test_lines_are_counted_in_one_thread_if_no_other_can_start(
 
 def test_a_file_that_shrinks_while_it_is_counted(small, four_processors, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"line\n" * 1000)
-    real = encoding.count_line_ends
+    real = line_endings.count_line_ends
 
     def counted(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(encoding, "count_line_ends", counted)
+    monkeypatch.setattr(line_endings, "count_line_ends", counted)
     with pytest.raises(InputChangedError, match="became shorter"):
         plan_file_splits(describe_input(path), 2)

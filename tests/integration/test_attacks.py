@@ -51,7 +51,12 @@ EXPECTED = {key: sum(range(key, ITEMS, 7)) for key in range(7)}
 @contextlib.contextmanager
 def attackers(addresses: list[Address], marker: Path, certs: Path) -> Iterator[dict[str, int]]:
     """Attack from another process, another user's where that can be; how often, at the end."""
-    command = [sys.executable, str(TESTS / "attacks.py"), str(marker), *map(str, addresses)]
+    command = [
+        sys.executable,
+        str(TESTS / "support" / "attacks.py"),
+        str(marker),
+        *map(str, addresses),
+    ]
     with subprocess.Popen(
         [*command, "--certs", str(certs)],
         stdin=subprocess.PIPE,

@@ -203,8 +203,8 @@ assert "store.sinks['out'] could" in error_of(lambda: [f.write("") for f in stor
         "job.py": """
 import tables
 from map_reduce import Job
-from map_reduce.client import shipping, snapshot
-snapshot.LARGE_BYTES = 5000
+from map_reduce.shipping import functions as shipping, module_state
+module_state.LARGE_BYTES = 5000
 tables.CHANGED.append("b" * 1_000_000)
 tables.USED += range(50_000)
 assert len(shipping.pickle_functions(Job(lambda i, x: tables.used(), max))) < 500_000

@@ -35,13 +35,13 @@ def silence() -> ClusterError:
 def test_a_message_to_a_busy_node_is_repeated(answers: list[object], asked: int) -> None:
     left = [*answers]
 
-    def request(*_: object) -> object:
+    def ask(*_: object) -> object:
         answer = left.pop(0)
         if isinstance(answer, ClusterError):
             raise answer
         return answer
 
     nothing: Any = None
-    driver = ThreadDriver(SimpleNamespace(request=request), nothing, nothing, nothing)
+    driver = ThreadDriver(SimpleNamespace(ask=ask), nothing, nothing, nothing)
     driver.finish(send_end_job(NODE, EndJob("job", blocks=True)))
     assert len(answers) - len(left) == asked

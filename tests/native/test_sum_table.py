@@ -143,47 +143,6 @@ def test_from_an_iterator_it_is_the_same_and_nothing_is_lost(lists, counts):
             assert stop + len(done) <= bad + 1  # what is no pair is the last that was taken
 
 
-@given(lists_of_pairs, st.booleans(), st.sampled_from([list, list, tuple, iter]))
-@example([[("a" * 17, HIGH)], [("b", 1)], [("a" * 17, 1)], [("c", 1)] * 20], False, list)
-def test_pairs_given_by_map_are_added_without_loss(lists, counts, form):
-    table, sums = new_table(counts), {}
-    numbers, records = iter(range(len(lists))), iter(lists)
-    calls = []
-
-    def call(number, pairs):
-        calls.append(number)
-        return form(pairs) if number % 3 == 2 else list(pairs)
-
-    left = table.add_mapped(call, numbers, records)
-    pairs = [*chain(*lists)]
-    rest = []
-    if left is not None:
-        before, last, done = left
-        rest = [*before, *islice(last, done, None), *chain(*records)]
-    assert calls == [*range(len(calls))]
-    stop = len(pairs) - len(rest)
-    assert list(map(id, rest)) == list(map(id, pairs[stop:]))
-    assert added(sums, pairs[:stop], counts) is None
-    assert items_of(table) == list(sums.items())
-    assert left is not None or len(calls) == len(lists)
-
-
-def test_errors_of_map_and_of_the_records_are_raised():
-    table = new_table()
-    with pytest.raises(ZeroDivisionError):
-        table.add_mapped(lambda key, value: [("a" * 20, 1 // value)], iter([1, 2]), iter([1, 0]))
-    for keys, values, error in (
-        ([1], iter([2]), TypeError),
-        (iter([1]), [2], TypeError),
-        (map(int, "1x"), iter("ab"), ValueError),
-        (iter("ab"), map(int, "1x"), ValueError),
-    ):
-        with pytest.raises(error):
-            table.add_mapped(lambda key, value: [], keys, values)
-    assert table.add([("b", 1)]) is None
-    assert dict(items_of(table))["b"] == 1
-
-
 @given(st.lists(texts, unique=True), st.integers(1, 9))
 def test_partitions_are_those_of_pythons_hash(keys, partitions):
     table = new_table()

@@ -37,8 +37,8 @@ MODULES = [
     "map_reduce.server.configs",
     "map_reduce.testing",
 ]
-FUNCTIONS = ["map_reduce.counters.counting"]
-"""Public functions in modules that are not public as a whole."""
+FUNCTIONS = ["map_reduce.counters.counting", "map_reduce.client.server_interface.is_of_an_engine"]
+"""Public functions in modules that are not public as a whole, or that only import them."""
 
 RETURNED_CLASSES = [
     "map_reduce.client.explain.JobReport",

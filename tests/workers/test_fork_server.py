@@ -246,7 +246,7 @@ def test_without_a_fork_server_each_worker_is_an_interpreter(
 
 
 def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interpreter, "HAS_FORK_SERVER", False)
+    monkeypatch.setattr(spawner, "HAS_FORK_SERVER", False)
     with process_pool(scratch) as pool:
         for die, how in (
             (lambda: os._exit(3), "exited with status 3"),
@@ -275,7 +275,7 @@ def test_workers_with_interpreters_of_their_own_are_watched_too(
     def fill(index: int, item: int) -> list[tuple[str, int]]:
         return [("filled", len([b"x" * (1 << 20) for _ in range(item)]))]
 
-    monkeypatch.setattr(interpreter, "HAS_FORK_SERVER", False)
+    monkeypatch.setattr(spawner, "HAS_FORK_SERVER", False)
     monkeypatch.setattr(spawner, "CgroupMemory", Filling)
     with process_pool(scratch) as pool:
         assert run(pool, fill, [20]) == {"filled": [20]}
