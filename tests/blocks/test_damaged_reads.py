@@ -101,7 +101,7 @@ def test_an_own_file_on_another_file_system_is_copied(blocks, store, tmp_path, m
 def test_an_own_file_that_vanishes_meanwhile_is_fetched(blocks, store, copies, tmp_path):
     store.put_piece(REF, 0, b"hello")
     own = store.path_of(REF.name)
-    store.verify = lambda name: own.unlink(missing_ok=True)
+    store.delete_if_damaged = lambda name: own.unlink(missing_ok=True)
     copies.held = {MEMBERS[0].address: b"hello"}
     assert blocks.fetch(REF, tmp_path / "x").read_bytes() == b"hello"
     copies.held = {}

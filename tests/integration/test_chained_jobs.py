@@ -76,8 +76,10 @@ def test_results_in_blocks_are_read_where_they_are_in_any_ring(ring_of, size):
     second = server.startup(first, by_length, lambda key, found: sorted(found))
     assert comparable(second.result(WAIT_S)) == comparable(again)
     assert second.explain().input_bytes > 400 * 2400
-    small = server.startup({"key": "value"}, by_length, lambda key, found: sorted(found))
-    small.result(WAIT_S)  # it stores the same functions, and next to no input
+    # The functions of a chained job come with the classes of all earlier jobs of this process.
+    one_word = server.startup(["word"], padded, joined)
+    small = server.startup(one_word, by_length, lambda key, found: sorted(found))
+    small.result(WAIT_S)
     added_bytes = second.report.stored_bytes - small.report.stored_bytes
     assert added_bytes < 100_000, "the first one's blocks are not counted again"
     # Also after it was fetched, which sends it again; in the order in which it came.

@@ -16,8 +16,15 @@ FOUND_BY = {
     "a-takeover-forgets-the-bounds": 13,
     "a-useless-output-is-made-as-before": 81,
     "only-the-first-of-a-batch-goes": 1,
+    "attempts-of-no-epoch": 21,
+    "old-masters-write": 28,
+    "the-ledger-is-not-read": 246,
+    "a-cancel-is-not-passed-on": 4,
 }
 """A seed that finds each."""
+
+RARE = {"any-master-may-take-a-report"}
+"""Mutants that thousands of seeds did not show: ``tests/jobs`` has tests of their rules."""
 
 
 def test_jobs_are_right_whoever_dies():
@@ -31,11 +38,12 @@ def test_a_seed_decides_everything():
     assert draw_plan(7) != draw_plan(8)
 
 
-@pytest.mark.parametrize("name", sorted(FOUND_BY))
+@pytest.mark.parametrize("name", sorted(MUTANTS.keys() - RARE))
 def test_the_judge_catches_mutants(name):
+    plan = draw_plan(FOUND_BY[name], cancels="cancel" in name)
     with mutated(name):
-        assert carry_out(draw_plan(FOUND_BY[name])).violation
-    assert carry_out(draw_plan(FOUND_BY[name])).violation is None
+        assert carry_out(plan).violation
+    assert carry_out(plan).violation is None
 
 
 def test_a_failure_names_the_command_that_repeats_it(capsys):
