@@ -296,6 +296,11 @@ def one_connection_stays(module_leaves_nothing_behind: None) -> Iterator[None]:
     _kept.update(left)
 
 
+_sharing_modules: set[Path] = set()
+"""Modules whose shared fixtures have started. A node among these can start a process at any time,
+also during a later test that does not use it."""
+
+
 @pytest.fixture(autouse=True)
 def leaves_nothing_behind(
     request: pytest.FixtureRequest, own_surroundings: Path, _numbers: Iterator[int]
@@ -305,7 +310,9 @@ def leaves_nothing_behind(
         _forget_settings(patch)
         cluster_file = own_surroundings / f"cluster-{next(_numbers)}.json"
         patch.setenv("MAP_REDUCE_CLUSTER_FILE", str(cluster_file))
-        if _shared_for(request.node):
+        if _shared_for(request.node) == "module":
+            _sharing_modules.add(request.path)
+        if _shared_for(request.node) or request.path in _sharing_modules:
             yield
         else:
             with nothing_left_behind(request.node.name):
