@@ -517,6 +517,7 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
 def test_different_addresses_have_different_names(web: ScriptedServer) -> None:
     web.files["export"] = b"x"
     addresses = [web.address(f"export{query}") for query in ("", "?day=1", "?day=2")]
+    # pragma: allowlist nextline secret
     addresses += [f"http://{user}:word@{web.host}/export" for user in ("ann", "bob")]
     inputs: Any = describe_inputs([Files(*addresses[:2]), *map(Files, addresses[2:])])
     names = [files.name_of(path) for files in inputs for path in files.paths]
