@@ -73,7 +73,13 @@ IMPURE = {
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 
 USERS_SEE = {
-    *("client/server_interface.py", "client/handle.py", "counters.py", "job.py"),
+    *(
+        "client/server_interface.py",
+        "client/handle.py",
+        "client/job_control.py",
+        "counters.py",
+        "job.py",
+    ),
     "files.py",
     "maps.py",
     "reducers/ready_made.py",
