@@ -9,12 +9,33 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.util.redaction import redact_argument
 
 __all__ = ["Csv", "Files", "JsonArray", "JsonLines", "Parquet", "TextRecords", "WholeFiles"]
+
+if TYPE_CHECKING:
+    import typing_extensions
+    from typing_extensions import TypedDict, Unpack
+
+    # The types of the two arguments of map. Their defaults make a bare ``Files`` fit all kinds.
+    _Key = typing_extensions.TypeVar("_Key", default=Any)
+    _Record = typing_extensions.TypeVar("_Record", default=Any)
+
+    class _FileKeywords(TypedDict, total=False):
+        encoding: str
+        errors: str
+        storage_options: Mapping[str, Any] | None
+
+    class _CsvKeywords(_FileKeywords, total=False):
+        separator: str | None
+        skip_lines: int
+        escape: str | None
+        quotes: bool
+else:
+    _Key, _Record = TypeVar("_Key"), TypeVar("_Record")
 
 _SEPARATOR = r"[\0-\x09\x0b\x0c\x0e-\x7f]|\n([^\r\n]*\n)"
 
@@ -27,7 +48,7 @@ class _RedactedPaths(tuple[str, ...]):
 
 
 @dataclass(frozen=True, init=False)
-class Files:
+class Files(Generic[_Key, _Record]):
     """Text files as input: ``map(line_number, line)``, numbered from 0 in each file.
 
     Args:
@@ -48,7 +69,7 @@ class Files:
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
 
     def __init__(
-        self,
+        self: Files[int, str],
         *paths: str | os.PathLike[str],
         encoding: str = "utf-8",
         errors: str = "strict",
@@ -73,7 +94,7 @@ class Files:
 
 
 @dataclass(frozen=True, init=False)
-class Csv(Files):
+class Csv(Files[int, _Record]):
     """CSV and TSV files as input: ``map(line_number, row)``.
 
     Args:
@@ -97,6 +118,30 @@ class Csv(Files):
     skip_lines: int = 0
     escape: str | None = None
     quotes: bool = True
+
+    @overload
+    def __init__(
+        self: Csv[dict[str, Any]],
+        *paths: str | os.PathLike[str],
+        header: Literal[True] | Sequence[str] = True,
+        **keywords: Unpack[_CsvKeywords],
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: Csv[list[str]],
+        *paths: str | os.PathLike[str],
+        header: Literal[False],
+        **keywords: Unpack[_CsvKeywords],
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: Csv[Any],
+        *paths: str | os.PathLike[str],
+        header: bool | Sequence[str],
+        **keywords: Unpack[_CsvKeywords],
+    ) -> None: ...
 
     def __init__(
         self,
@@ -144,7 +189,7 @@ class Csv(Files):
 
 
 @dataclass(frozen=True, init=False)
-class JsonLines(Files):
+class JsonLines(Files[int, Any]):
     """Files with a JSON value in each line as input: ``map(line_number, value)``.
 
     Arguments are as for :class:`Files`. Empty lines are left out.
@@ -155,7 +200,7 @@ class JsonLines(Files):
 
 
 @dataclass(frozen=True, init=False)
-class JsonArray(Files):
+class JsonArray(Files[int, Any]):
     """Files with one JSON array each as input: ``map(index, item)``.
 
     Arguments are as for :class:`Files`. An array need not fit in memory.
@@ -166,7 +211,7 @@ class JsonArray(Files):
 
 
 @dataclass(frozen=True, init=False)
-class TextRecords(Files):
+class TextRecords(Files[int, str]):
     """Text with records of several lines as input: ``map(line_number, record)``.
 
     Args:
@@ -240,7 +285,7 @@ def _pattern(begin: object) -> str:
 
 
 @dataclass(frozen=True, init=False)
-class WholeFiles(Files):
+class WholeFiles(Files[str, _Record]):
     """Files as records: ``map(path, text)``, or ``map(path, data)`` with ``binary=True``.
 
     Args:
@@ -252,6 +297,30 @@ class WholeFiles(Files):
     """
 
     binary: bool = False
+
+    @overload
+    def __init__(
+        self: WholeFiles[str],
+        *paths: str | os.PathLike[str],
+        binary: Literal[False] = False,
+        **keywords: Unpack[_FileKeywords],
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: WholeFiles[bytes],
+        *paths: str | os.PathLike[str],
+        binary: Literal[True],
+        **keywords: Unpack[_FileKeywords],
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: WholeFiles[Any],
+        *paths: str | os.PathLike[str],
+        binary: bool,
+        **keywords: Unpack[_FileKeywords],
+    ) -> None: ...
 
     def __init__(
         self,
@@ -269,7 +338,7 @@ class WholeFiles(Files):
 
 
 @dataclass(frozen=True, init=False)
-class Parquet(Files):
+class Parquet(Files[int, Any]):
     """Parquet, Arrow and Feather files as input: ``map(row_number, row)``. A row is a dict.
 
     Args:

@@ -31,10 +31,11 @@ from map_reduce.errors import FunctionError, did_you_mean, shown
 __all__ = ["fields", "lines", "lower_words", "matches", "words"]
 
 MappedPairs = list[tuple[Any, Any]]
+CountedTexts = list[tuple[str, int]]
 Field = int | str
 
 
-def words(key: Any, line: str) -> MappedPairs:
+def words(key: Any, line: str) -> CountedTexts:
     """Return each word of a line: ``(word, 1)``. Words are the parts that :meth:`str.split`
     returns.
 
@@ -46,7 +47,7 @@ def words(key: Any, line: str) -> MappedPairs:
     return [(word, 1) for word in line.split()]
 
 
-def lower_words(key: Any, line: str) -> MappedPairs:
+def lower_words(key: Any, line: str) -> CountedTexts:
     """Return each word in lower case, so that ``The`` and ``the`` are one word."""
     if not isinstance(line, str):
         raise _not_text_error("lower_words", line)
@@ -58,7 +59,7 @@ def lines(key: Any, line: Any) -> MappedPairs:
     return [(line, 1)]
 
 
-def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], MappedPairs]:
+def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], CountedTexts]:
     """Return a map function that gives each line that contains a match: ``(line, 1)``.
 
     Args:

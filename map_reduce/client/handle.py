@@ -7,8 +7,8 @@ the reading of results to ``results/reader.py``.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
@@ -19,9 +19,18 @@ from map_reduce.pickling.broadcast import Broadcast
 from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
+    import typing_extensions
+
+    from map_reduce.client import awaiting
     from map_reduce.client.results import destinations, save
     from map_reduce.writers import arrow_table, formats, pandas_frames
-else:  # a small job that succeeds needs none of these
+
+    # Type checkers know defaults, which make a bare ``JobHandle`` valid; Python 3.10 does not.
+    K = typing_extensions.TypeVar("K", default=Any)
+    V = typing_extensions.TypeVar("V", default=Any)
+else:  # a small job that succeeds needs none of these modules
+    K, V = TypeVar("K"), TypeVar("V")
+    awaiting = LazyModule("map_reduce.client.awaiting")
     destinations = LazyModule("map_reduce.client.results.destinations")
     save = LazyModule("map_reduce.client.results.save")
     arrow_table = LazyModule("map_reduce.writers.arrow_table")
@@ -29,18 +38,25 @@ else:  # a small job that succeeds needs none of these
     formats = LazyModule("map_reduce.writers.formats")
 
 
-class JobHandle(JobControl):
+class JobHandle(JobControl, Generic[K, V]):
     """A submitted job. Always true, so that ``if server.startup(...)`` reads well.
 
-    It can be the input of another job: ``server.startup(job, map, reduce)``.
+    It can be the input of another job: ``server.startup(job, map, reduce)``. In a coroutine,
+    ``await job`` gives :meth:`result`. ``JobHandle[str, int]`` is the type of a job whose keys are
+    str and whose results are int.
     """
 
     _results: dict[Any, Any] | Broadcast | None
 
-    def __iter__(self) -> Iterator[Any]:
-        raise TypeError("a job is not a dict of its results; job.result() returns that dict")
+    if not TYPE_CHECKING:  # type checkers would take a handle for an iterable
 
-    def result(self, timeout_s: float | None = None) -> dict[Any, Any]:
+        def __iter__(self) -> Iterator[Any]:
+            raise TypeError("a job is not a dict of its results; job.result() returns that dict")
+
+    def __await__(self) -> Generator[Any, None, dict[K, V]]:
+        return awaiting.await_result(self).__await__()
+
+    def result(self, timeout_s: float | None = None) -> dict[K, V]:
         """Wait for the end of the job, and return a dict: {key: the value that reduce returned for
         it}.
 
@@ -67,7 +83,7 @@ class JobHandle(JobControl):
                 self._finish()
             return self._results if isinstance(self._results, dict) else self._results.as_dict()
 
-    def broadcast(self, timeout_s: float | None = None) -> Mapping[Any, Any]:
+    def broadcast(self, timeout_s: float | None = None) -> Mapping[K, V]:
         """Wait for the end of the job, and return its results for the functions of later jobs.
 
         It is a mapping to read, here and in the workers. It need not be a dict; ``dict()`` makes
@@ -107,7 +123,7 @@ class JobHandle(JobControl):
         table = self.to_arrow(names, timeout_s)
         return pandas_frames.to_pandas(table)
 
-    def stream(self, timeout_s: float | None = None) -> Iterator[tuple[Any, Any]]:
+    def stream(self, timeout_s: float | None = None) -> Iterator[tuple[K, V]]:
         """Wait for the end of the job, and yield each key with the value that reduce returned for
         it.
 
@@ -131,7 +147,7 @@ class JobHandle(JobControl):
         format: str = "",
         timeout_s: float | None = None,
         *,
-        by: Callable[[Any], Any] | None = None,
+        by: Callable[[K], Any] | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> list[Any]:
         """Wait for the end, and write the results into files ``part-00000…`` of a folder.

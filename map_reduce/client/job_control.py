@@ -12,11 +12,11 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from map_reduce.client.failures import to_exception
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.monitor import STOP_S_MAX, JobMonitor
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import fetch_result
@@ -24,7 +24,7 @@ from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.client.user_warnings import warn
 from map_reduce.counters import STRAY_QUOTES
-from map_reduce.errors import JobError, MapReduceError
+from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus
 from map_reduce.session.cluster import Session
@@ -45,6 +45,8 @@ else:  # a small job that succeeds needs none of these
     replay = LazyModule("map_reduce.client.history.replay")
 
 log = LazyLogger("map_reduce.client.handle")  # the name that users set levels for
+
+JobPhase = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 
 CANCEL_S_MAX = 1.0
 """How long an interrupted client waits for the end of the job that it cancelled."""
@@ -105,14 +107,14 @@ class JobControl(StoredInput):
         notebook.JobCard(self.name, repr(self), get_status, self._preview).show()
 
     @property
-    def state(self) -> str:
+    def state(self) -> JobPhase:
         """``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``.
 
         Raises:
             JobLostError: no node knows the job any more.
             ClusterError: no node that knows the job answers now.
         """
-        return self.progress.phase
+        return cast(JobPhase, self.progress.phase)
 
     @property
     def is_running(self) -> bool:
@@ -257,6 +259,12 @@ class JobControl(StoredInput):
         except KeyboardInterrupt as interrupt:
             self._on_interrupt(interrupt)
             raise
+
+    def _follow(self, stop: threading.Event) -> None:
+        """Wait until the job has ended, in whatever way, or another thread has set ``stop``."""
+        while self.is_running and not stop.is_set():
+            with contextlib.suppress(JobTimeoutError), self._waiting(STOP_S_MAX) as start_s:
+                self._monitor.wait(start_s, None, stop)
 
     def _on_interrupt(self, interrupt: KeyboardInterrupt) -> None:
         """If the job ends with this process, cancel it and delete its data."""

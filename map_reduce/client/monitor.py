@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from collections.abc import Sequence
 
@@ -30,6 +31,9 @@ POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
 """If no node tells the client when the job has ended, the pause between two questions is a share of
 the time waited so far, within bounds. So a short job ends without delay, and a long one is asked
 rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
+
+STOP_S_MAX = 0.5
+"""How soon a wait that another thread can stop notices this, if the nodes answer."""
 
 MISSING_S_MAX = 5.0
 """How long a job waits for nodes before the user is told: one that restarts is back by then."""
@@ -114,22 +118,26 @@ class JobMonitor:
             f"job {self._job_id} has not ended within {timeout_s:g} s; it is still running"
         )
 
-    def wait(self, start_s: float, timeout_s: float | None) -> JobStatus:
+    def wait(
+        self, start_s: float, timeout_s: float | None, stop: threading.Event | None = None
+    ) -> JobStatus:
         """Return the status at the end of the job, and show its progress meanwhile.
 
         Raises:
-            JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``.
+            JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``, or when
+                another thread has set ``stop``.
             JobLostError: no node has answered for too long, or the session was closed.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         lost_since_s: float | None = None  # since when no node has answered
         blocked_since_s: float | None = None  # since when the job waits for nodes
         bar = ProgressBar(self._name, self._show_progress)
-        redraw_s = POLL_S_MAX if bar.is_shown else HOLD_S_MAX
+        unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
+        round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with bar, self._access.hearing(self._job_id) as waiter:
             while True:
                 now_s = time.monotonic()
-                hold_s_max = min(redraw_s, self._access.hold_s_max(now_s - start_s))
+                hold_s_max = min(round_s_max, self._access.hold_s_max(now_s - start_s))
                 hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))
                 silences = self._access.peers.silences
                 try:
@@ -162,6 +170,8 @@ class JobMonitor:
                 now_s = time.monotonic()
                 if now_s >= deadline_s:
                     raise self.timeout_error(timeout_s)
+                if stop is not None and stop.is_set():
+                    raise self.timeout_error(now_s - start_s)
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)

@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
@@ -22,6 +22,8 @@ from map_reduce.util.lazy import LazyModule
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from typing_extensions import Unpack
 
     from map_reduce import errors
     from map_reduce import job as job_api
@@ -35,6 +37,20 @@ if TYPE_CHECKING:
     from map_reduce.client.history import listing, records, sources
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset
+    from map_reduce.client.signatures import (
+        InKey,
+        InValue,
+        JobKeywords,
+        Key,
+        Keyed,
+        Map,
+        Mixed,
+        Paths,
+        Reduce,
+        Result,
+        Untyped,
+        Value,
+    )
     from map_reduce.job import MapFunction, Options, ReduceFunction
     from map_reduce.session.cluster import Session
 else:
@@ -120,11 +136,62 @@ class ServerInterface:
         """Whether tasks run on this machine, as this user, and so can open the same files."""
         return self._access.is_private
 
+    # Type checkers take the first of these signatures that fits, so their order matters.
+    @overload
+    def startup(
+        self,
+        data: Keyed[InKey, InValue],
+        map: Map[InKey, InValue, Key, Value],
+        reduce: Reduce[Key, Value, Result],
+        combine: ReduceFunction | None = None,
+        **keywords: Unpack[JobKeywords],
+    ) -> JobHandle[Key, Result]: ...
+
+    @overload
+    def startup(
+        self,
+        data: Paths,
+        map: Map[int, str, Key, Value],
+        reduce: Reduce[Key, Value, Result],
+        combine: ReduceFunction | None = None,
+        **keywords: Unpack[JobKeywords],
+    ) -> JobHandle[Key, Result]: ...
+
+    @overload
+    def startup(
+        self,
+        data: Untyped,
+        map: Map[Any, Any, Key, Value],
+        reduce: Reduce[Key, Value, Result],
+        combine: ReduceFunction | None = None,
+        **keywords: Unpack[JobKeywords],
+    ) -> JobHandle[Key, Result]: ...
+
+    @overload
+    def startup(
+        self,
+        data: Iterable[InValue],
+        map: Map[int, InValue, Key, Value],
+        reduce: Reduce[Key, Value, Result],
+        combine: ReduceFunction | None = None,
+        **keywords: Unpack[JobKeywords],
+    ) -> JobHandle[Key, Result]: ...
+
+    @overload
+    def startup(
+        self,
+        data: Mixed,
+        map: Map[Any, Any, Key, Value],
+        reduce: Reduce[Key, Value, Result],
+        combine: ReduceFunction | None = None,
+        **keywords: Unpack[JobKeywords],
+    ) -> JobHandle[Key, Result]: ...
+
     def startup(
         self,
         data: Any,
         map: MapFunction,
-        reduce: ReduceFunction,
+        reduce: Any,
         combine: ReduceFunction | None = None,
         *,
         name: str = "",
@@ -288,8 +355,8 @@ class ServerInterface:
         return records.find_cluster_record(self._settled(), job_id)
 
     def await_results(
-        self, job: JobHandle | None = None, timeout_s: float | None = None
-    ) -> dict[Any, Any]:
+        self, job: JobHandle[Key, Value] | None = None, timeout_s: float | None = None
+    ) -> dict[Key, Value]:
         """Return the results of ``job``, or of the last started job: see
         :meth:`JobHandle.result`."""
         job = job or self._last

@@ -312,7 +312,8 @@ def undescribed(body: list[ast.stmt], methods: bool):
                 yield from (f"{node.name}.{name}" for name in undescribed(node.body, methods))
         elif isinstance(node, ast.FunctionDef) and not node.name.startswith("_"):
             short = len(node.body) == 1 and not methods
-            if not ast.get_docstring(node) and not short:
+            is_overload = "overload" in map(ast.unparse, node.decorator_list)
+            if not ast.get_docstring(node) and not short and not is_overload:
                 yield node.name
 
 

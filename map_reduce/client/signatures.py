@@ -1,0 +1,62 @@
+"""The types with which type checkers follow records from the input to the results of a job.
+
+Only type checkers import this module, so it costs a script no time.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypeAlias, TypedDict
+
+from typing_extensions import TypeVar
+
+from map_reduce.client.handle import JobHandle
+from map_reduce.client.inputs.dataset import Dataset, StoredInput
+from map_reduce.files import Files
+from map_reduce.job import Options
+
+InKey = TypeVar("InKey")
+InValue = TypeVar("InValue")
+Key = TypeVar("Key", default=Any)
+Value = TypeVar("Value", default=Any)
+Result = TypeVar("Result", default=dict[str, Any])
+"""What reduce returns. The default applies to several named reducers, which do not determine it."""
+
+Map: TypeAlias = Callable[[InKey, InValue], Iterable[tuple[Key, Value] | list[Any]]]
+"""A map function. Its pairs can also be lists, whose two types are unknown."""
+
+Reduce: TypeAlias = (
+    Callable[[Key, list[Value]], Result] | Mapping[str, Callable[[Any, list[Any]], Any]]
+)
+"""A reduce function, or several reducers by name."""
+
+
+class Frame(Protocol):
+    """A data frame, or a table of pyarrow. Its records are not the items that it iterates over."""
+
+    @property
+    def columns(self) -> Any: ...
+
+
+Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
+"""Text files: ``map(line_number, line)``."""
+
+Keyed: TypeAlias = Files[InKey, InValue] | JobHandle[InKey, InValue] | Mapping[InKey, InValue]
+"""Inputs whose type names the types of both arguments of map."""
+
+Untyped: TypeAlias = Dataset | Frame | Sequence[StoredInput | Files]
+"""Inputs whose type says nothing about their records."""
+
+Mixed: TypeAlias = list[StoredInput | Files | Paths | Mapping[Any, Any] | list[Any]]
+"""Several inputs of different kinds."""
+
+
+class JobKeywords(TypedDict, total=False):
+    """The keyword arguments of ``startup``, which are the same for all kinds of input."""
+
+    name: str
+    options: Options | None
+    sort: bool
+    sort_values: bool | Callable[[Any], Any]
+    save_as: str

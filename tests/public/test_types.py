@@ -1,0 +1,65 @@
+"""What mypy and pyright say about users' programs.
+
+Both check the samples in ``typed/``, the examples and the README's program. They must report every
+line that ends in ``# wrong``, and no other line.
+"""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[2]
+SAMPLES = sorted([*ROOT.glob("tests/public/typed/*.py"), *ROOT.glob("examples/*.py")])
+
+
+def run(folder, *arguments):
+    command = [sys.executable, "-m", *map(str, arguments)]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode in (0, 1), done.stdout + done.stderr
+    assert done.stdout, done.stderr
+    return done.stdout
+
+
+def mypy(folder):
+    """Yield the file, the line and the text of each error."""
+    (folder / "mypy.ini").write_text(f"[mypy]\nmypy_path = {ROOT}\nfollow_imports = silent\n")
+    for line in run(folder, "mypy", "--strict", "--output=json", ".").splitlines():
+        if line and (report := json.loads(line))["severity"] == "error":
+            yield report["file"], report["line"], report["message"]
+
+
+def pyright(folder):
+    """Yield the same as ``mypy``. With ``--outputjson``, pyright does not look for new versions."""
+    (folder / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    output = run(folder, "pyright", "--outputjson", "--pythonpath", sys.executable)
+    for report in json.loads(output)["generalDiagnostics"]:
+        if report["severity"] == "error":
+            yield report["file"], report["range"]["start"]["line"] + 1, report["message"]
+
+
+@pytest.mark.parametrize("check", [mypy, pyright])
+def test_a_checker_reports_the_wrong_lines_and_no_others(check, tmp_path):
+    programs = {path.name: path.read_text(encoding="utf-8") for path in SAMPLES}
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    programs["readme.py"] = re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1]
+    for name, text in programs.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    wrong = {
+        f"{name}:{number}": line
+        for name, text in programs.items()
+        for number, line in enumerate(text.splitlines(), 1)
+        if line.endswith("# wrong")
+    }
+
+    reported = {f"{Path(file).name}:{number}": text for file, number, text in check(tmp_path)}
+
+    problems = [f"{at}: missed: {line}" for at, line in wrong.items() if at not in reported]
+    problems += [f"{at}: false alarm: {text}" for at, text in reported.items() if at not in wrong]
+    assert wrong
+    assert not problems, "\n".join(problems)
