@@ -32,6 +32,8 @@ if TYPE_CHECKING:
         WholeFiles,
     )
     from map_reduce.job import Job, Options, Skip
+    from map_reduce.pipeline.collection import Pipeline
+    from map_reduce.pipeline.handle import PipelineHandle
 
 __all__ = [
     "Csv",
@@ -42,6 +44,8 @@ __all__ = [
     "JsonLines",
     "Options",
     "Parquet",
+    "Pipeline",
+    "PipelineHandle",
     "ServerInterface",
     "Skip",
     "TextRecords",
@@ -58,6 +62,8 @@ _HOMES = {
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
     "job": ("Job", "Options", "Skip"),
+    "pipeline.collection": ("Pipeline",),
+    "pipeline.handle": ("PipelineHandle",),
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
-from map_reduce.client.results.fetch import ResultPairs, parts_to_splits, saved_format
+from map_reduce.client.results.fetch import ResultPairs, saved_format
 from map_reduce.errors import JobError, UserCodeError
-from map_reduce.messages import JobStatus
+from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
 from map_reduce.util.lazy import LazyModule
 

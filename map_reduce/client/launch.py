@@ -16,6 +16,7 @@ from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
 from map_reduce.client.submission import SubmittedJob, submit, submit_dataset
 from map_reduce.job import Job, Options
+from map_reduce.messages import JobStatus
 from map_reduce.session.cluster import Session
 from map_reduce.util.lazy import LazyModule
 
@@ -53,13 +54,10 @@ def start_job(
     )
 
 
-def attach_job(
-    access: Session, job_id: str, *, show_progress: bool | None, keeper: object
-) -> JobHandle:
-    """Return a handle for a job that the cluster already has."""
+def find_submitted(access: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
+    """Return a job that the cluster already has, with its status."""
     status = JobPoller(access, job_id, None).status()
-    submitted = SubmittedJob(job_id, status.master)
-    return JobHandle(access, submitted, status.name, show_progress=show_progress, keeper=keeper)
+    return SubmittedJob(job_id, status.master), status
 
 
 def dataset_job(name: str, ttl_s: float) -> Job:

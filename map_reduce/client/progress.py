@@ -6,10 +6,6 @@ from typing import NamedTuple
 
 from map_reduce.messages import Progress
 
-MAP_SHARE = 0.75
-"""The share of a job's work that counts as done when all map tasks are done."""
-
-
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the
 job ended."""
@@ -35,7 +31,7 @@ class JobProgress(NamedTuple):
 
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
-        fraction = _fraction(progress)
+        fraction = progress.fraction
         remaining_s = None
         if progress.phase in ("map", "reduce") and fraction > 0:
             remaining_s = progress.elapsed_s * (1 - fraction) / fraction
@@ -82,18 +78,3 @@ class JobTimer:
             return self._running_s - self._began_s
         observed_s = self._ended_s - self._began_s
         return observed_s if self._gap_s <= GAP_S_MAX else progress.elapsed_s
-
-
-def _fraction(progress: Progress) -> float:
-    if progress.phase == "done":
-        return 1.0
-    if progress.input_bytes_total:  # tasks can be added, but not bytes
-        mapped = _ratio(progress.input_bytes_done, progress.input_bytes_total)
-    else:
-        mapped = _ratio(progress.map_tasks_done, progress.map_tasks_total)
-    reduced = _ratio(progress.reduce_tasks_done, progress.reduce_tasks_total)
-    return min(1.0, mapped) * MAP_SHARE + reduced * (1 - MAP_SHARE)
-
-
-def _ratio(done: int, total: int) -> float:
-    return done / total if total else 0.0

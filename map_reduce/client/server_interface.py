@@ -11,9 +11,9 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TextIO, overload
+from typing import TYPE_CHECKING, Any, TextIO, cast, overload
 
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from map_reduce import errors
     from map_reduce import job as job_api
-    from map_reduce.client import interrupts, launch, task_output
+    from map_reduce.client import handle, interrupts, launch, task_output
     from map_reduce.client.cluster import jobs as cluster_jobs
     from map_reduce.client.cluster.jobs import JobInfo
     from map_reduce.client.dashboard import serving
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history import listing, records, sources
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset
+    from map_reduce.client.job_control import JobControl
     from map_reduce.client.signatures import (
         InKey,
         InValue,
@@ -51,11 +52,17 @@ if TYPE_CHECKING:
         Untyped,
         Value,
     )
+    from map_reduce.files import Files
     from map_reduce.job import MapFunction, Options, ReduceFunction
+    from map_reduce.pipeline import collection, runner
+    from map_reduce.pipeline.collection import Pipeline
     from map_reduce.session.cluster import Session
 else:
     errors = LazyModule("map_reduce.errors")
     job_api = LazyModule("map_reduce.job")
+    handle = LazyModule("map_reduce.client.handle")
+    collection = LazyModule("map_reduce.pipeline.collection")
+    runner = LazyModule("map_reduce.pipeline.runner")
     interrupts = LazyModule("map_reduce.client.interrupts")
     launch = LazyModule("map_reduce.client.launch")
     task_output = LazyModule("map_reduce.client.task_output")
@@ -115,7 +122,7 @@ class ServerInterface:
         self._access, self.where = open_session(address, certs, slots)
         if self._access.is_embedded:
             self._access.listen(task_output.LiveOutput(prints).show)
-        self._started: weakref.WeakSet[JobHandle] = weakref.WeakSet()
+        self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
         self._at_exit = partial(_at_exit, self._access, self._started)
         atexit.register(self._at_exit)
@@ -225,13 +232,49 @@ class ServerInterface:
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._access.check_usable()
         with self._reporting_interrupt("the job was not started"):
-            handle = launch.start_job(
+            started = launch.start_job(
                 self._access, job, data, show_progress=self._progress, keeper=self
             )
-        with self._lock:
-            self._last = handle
-            self._started.add(handle)
-        return handle
+        self._last = started
+        self._note_start(started)
+        return started
+
+    @overload
+    def read(
+        self, data: Files[Any, InValue], *, options: Options | None = None
+    ) -> Pipeline[InValue]: ...
+
+    @overload
+    def read(  # type: ignore[overload-overlap]  # a mapping is also an iterable of its keys
+        self,
+        data: JobHandle[InKey, InValue] | Mapping[InKey, InValue],
+        *,
+        options: Options | None = None,
+    ) -> Pipeline[tuple[InKey, InValue]]: ...
+
+    @overload
+    def read(self, data: Paths, *, options: Options | None = None) -> Pipeline[str]: ...
+
+    @overload
+    def read(self, data: Untyped, *, options: Options | None = None) -> Pipeline[Any]: ...
+
+    @overload
+    def read(
+        self, data: Iterable[InValue], *, options: Options | None = None
+    ) -> Pipeline[InValue]: ...
+
+    @overload
+    def read(self, data: Mixed, *, options: Options | None = None) -> Pipeline[Any]: ...
+
+    def read(self, data: Any, *, options: Options | None = None) -> Pipeline[Any]:
+        """Return a :class:`Pipeline` of the records of an input. Nothing is read until it runs.
+
+        Args:
+            data: any input of :meth:`startup`. The items are its lines, rows or items; of a mapping
+                or a job, its (key, value) pairs.
+            options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
+        """
+        return collection.read(self._pipelines(), data, options)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
         """Store an input in the cluster once, for many jobs.
@@ -291,6 +334,8 @@ class ServerInterface:
     def attach(self, job_id: str) -> JobHandle:
         """Get the handle of a job that another program, or another person, has started.
 
+        If the job is a pipeline, this is a :class:`PipelineHandle`.
+
         Args:
             job_id: the job's id (:attr:`JobHandle.id`, :meth:`jobs`), or the beginning of it.
 
@@ -302,7 +347,12 @@ class ServerInterface:
         access = self._settled()
         access.with_retries(access.members)
         job_id = cluster_jobs.find_job(access, job_id)
-        return launch.attach_job(access, job_id, show_progress=self._progress, keeper=self)
+        submitted, status = launch.find_submitted(access, job_id)
+        if status.progress.stages:
+            return cast("JobHandle", self._pipelines().attach(submitted, status.name))
+        return handle.JobHandle(
+            access, submitted, status.name, show_progress=self._progress, keeper=self
+        )
 
     def jobs(self) -> list[JobInfo]:
         """The jobs that the cluster knows, from all clients. Raises ClusterError.
@@ -382,6 +432,19 @@ class ServerInterface:
         finally:
             self.close()
 
+    def _pipelines(self) -> runner.PipelineRunner:
+        return runner.PipelineRunner(
+            self._access,
+            show_progress=self._progress,
+            keeper=self,
+            store=partial(self.dataset, name="input of a pipeline"),
+            on_start=self._note_start,
+        )
+
+    def _note_start(self, job: JobControl) -> None:
+        with self._lock:
+            self._started.add(job)
+
     def _settled(self) -> Session:
         """Return the session, once the cluster has executed all its requests."""
         self._access.check_usable()
@@ -398,7 +461,7 @@ class ServerInterface:
             raise
 
 
-def _at_exit(access: Session, started: Iterable[JobHandle]) -> None:
+def _at_exit(access: Session, started: Iterable[JobControl]) -> None:
     """Close the session when the interpreter exits, and report the jobs that have not ended."""
     try:
         interrupt = getattr(sys, "last_value", None)
@@ -410,13 +473,13 @@ def _at_exit(access: Session, started: Iterable[JobHandle]) -> None:
         access.close()
 
 
-def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[JobHandle]) -> None:
+def _on_interrupt(access: Session, interrupt: BaseException, started: Iterable[JobControl]) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
     running = [] if access.is_embedded else interrupts.find_unfinished(started)
     interrupts.handle_interrupt(access, interrupt, running)
 
 
-def _warn_of_unfinished(access: Session, started: Iterable[JobHandle]) -> None:
+def _warn_of_unfinished(access: Session, started: Iterable[JobControl]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
     if access.is_embedded and access.is_open and any(job.is_running for job in started):
         interrupts.warn_of_unfinished(started)

@@ -36,7 +36,7 @@ from map_reduce.client.acceptance import await_acceptance
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.line_numbers import needs_line_numbers
+from map_reduce.client.inputs.line_numbers import asks_for_origins, needs_line_numbers
 from map_reduce.client.inputs.splitter import (
     SPEC_INLINE_BYTES_MAX,
     InputSplitter,
@@ -59,6 +59,8 @@ from map_reduce.messages import (
     JobSpec,
     ReleaseJob,
     Split,
+    Stage,
+    StagePlan,
     SubmitJob,
     TaskRules,
     get_split_block,
@@ -95,12 +97,20 @@ class SubmittedJob(NamedTuple):
     master: Member | None
 
 
+class PipelineStages(NamedTuple):
+    """The stages of a pipeline, and whether its steps need the numbers of lines."""
+
+    stages: tuple[Stage, ...]
+    numbered: bool
+
+
 def submit(
     access: Session,
     job: Job,
     sources: Sequence[AnyInput | SampleInput],
     slots: int,
     loads: Mapping[Member, float] | None = None,
+    stages: PipelineStages | None = None,
 ) -> SubmittedJob:
     """Submit a job.
 
@@ -108,6 +118,7 @@ def submit(
         sources: the job's inputs, mapped one after another.
         slots: worker processes in the cluster; the size of splits depends on their number.
         loads: about how many bytes each node owns, if known; used to place the input's blocks.
+        stages: if the job is a pipeline, its stages, which say how the sources are read.
 
     Raises:
         UserCodeError, InputError: the functions or the data cannot be used; nothing has run.
@@ -121,11 +132,18 @@ def submit(
     with submission.undone_on_failure():
         functions = submission.ship_functions()
         check = FunctionCheck(access, submission.job_id, functions)
-        numbered = needs_line_numbers(job, submission.pickled)
+        if stages is None:
+            numbered = needs_line_numbers(job, submission.pickled)
+        else:
+            numbered = stages.numbered or asks_for_origins(job, submission.pickled)
 
         splitter = InputSplitter(access, slots, submission.put_input, check.run, numbered=numbered)
         sources = [splitter.prepare(source, keep_sample=job.sort) for source in sources]
         split_input = splitter.split(sources)
+
+        if stages is not None:
+            plan = StagePlan(stages.stages, split_input.ends, slots)
+            return submission.submit(functions, split_input, partitions=1, plan=plan)
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         if job.sort and partitions > 1:
@@ -222,10 +240,15 @@ class _Submission:
         )
 
     def submit(
-        self, functions: Functions, split_input: SplitInput, partitions: int, bounds: bytes = b""
+        self,
+        functions: Functions,
+        split_input: SplitInput,
+        partitions: int,
+        bounds: bytes = b"",
+        plan: StagePlan | None = None,
     ) -> SubmittedJob:
         """Store the specification, and wait until the cluster has accepted the job."""
-        splits, readers, input_bytes = split_input
+        splits, readers, input_bytes, _ = split_input
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -240,6 +263,7 @@ class _Submission:
             submitted_at_s=time.time(),
             rules=_task_rules(self._job.options),
             bounds=bounds,
+            plan=plan,
         )
         for retry in range(SUBMISSIONS_MAX):
             if retry:

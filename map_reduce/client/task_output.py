@@ -75,7 +75,8 @@ class DuplicateLineFilter:
     def _is_new(self, job_id: str, line: WrittenLine) -> bool:
         if line.place >= self._positions_max:
             return True
-        hashes = self._hashes.setdefault((job_id, line.phase, line.task, line.first), array("q"))
+        task = job_id, line.stage, line.phase, line.task, line.first
+        hashes = self._hashes.setdefault(task, array("q"))
         line_hash = hash((line.raw or line.text) if self._exact else _DIGITS.sub("0", line.text))
         if line.place < len(hashes):
             return hashes[line.place] != line_hash
@@ -93,7 +94,8 @@ def task_label(line: WrittenLine) -> str:
         return {"load": "import"}.get(line.phase, line.phase)
     phase = "task" if line.phase == "whole" else line.phase
     part = f" from {line.first}" if line.first else ""
-    return f"{phase} {line.task}{part}"
+    stage = f"stage {line.stage}, " if line.stage else ""
+    return f"{stage}{phase} {line.task}{part}"
 
 
 class LiveOutput:

@@ -55,8 +55,8 @@ EngineFuture = Future[tuple[Outcome, OutputData]]
 class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     """An attempt that is sent to an engine's worker.
 
-    The slices of its call, followed by ``passed``, are the bytes of the functions, of the split,
-    and of the other input (``LocalInput.sources``), if there are any. ``tried``: the sites that
+    The slices of its call, followed by ``passed``, are the bytes of the functions, of the side
+    inputs, of the split, and of ``LocalInput.sources``, if there are any. ``tried``: the sites that
     decline it (``site_retries.py``).
     """
 
@@ -131,7 +131,7 @@ class AttemptHost:
             if isinstance(output, Path):
                 output = output.read_bytes()
                 Path(str(produced)).unlink()
-        if isinstance(outcome, MapOutput):
+        if isinstance(outcome, MapOutput) and outcome.kept is None:
             return HostedOutcome(outcome, tuple(lines), None, site()), output
         result = None if produced is None else output
         return HostedOutcome(outcome, tuple(lines), result, site()), b""
@@ -228,6 +228,9 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
     if hosted.functions:
         functions = folder / "functions"
         functions.write_bytes(next(rest))
+    side_inputs = [folder / f"side-{number}" for number in range(len(hosted.order.side_inputs))]
+    for path in side_inputs:
+        path.write_bytes(next(rest))
     if hosted.split:
         split = folder / "split"
         split.write_bytes(next(rest))
@@ -244,7 +247,7 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
                 file.write(data)
                 sources.append(LocalSource(path, offset, len(data)))
                 offset += len(data)
-    return LocalInput(functions, split, tuple(sources))
+    return LocalInput(functions, split, tuple(sources), side_inputs=tuple(side_inputs))
 
 
 def stop(attempt: AttemptId) -> None:

@@ -135,7 +135,11 @@ class EnginePool:
                 if future is not None:
                     self._events.put(partial(_cancel, task, future))
         if not further:
-            self._events.put(partial(self._forget, job_id))
+            self._events.put(partial(self._forget, names.of_job(job_id)))
+
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Let the engine forget the map outputs and side inputs whose names begin like this."""
+        self._events.put(partial(self._forget, *prefixes))
 
     def running(self) -> tuple[Running, ...]:
         """All attempts that have not ended: only the engine knows which of them run."""
@@ -249,6 +253,9 @@ class EnginePool:
         if local.functions is not None:
             assert order.functions.ref is not None
             slices.append(self._uploaded_slice(order.functions.ref.name, local.functions))
+        for side, path in zip(order.side_inputs, local.side_inputs, strict=True):
+            [prefix] = names.stage_prefixes(order.attempt.job_id, (), [side.stage])
+            slices.append(self._uploaded_slice(prefix + path.name, path))
         if local.split is not None:
             assert isinstance(work, MapWork | WholeWork)
             split = work.split
@@ -324,7 +331,7 @@ class EnginePool:
         if call is not None and isinstance(outcome, Failed) and outcome.is_local:
             self._follow(task, None, SiteSearch(self._engine, self._sites, call, hosted).future)
             return
-        if isinstance(outcome, MapOutput):
+        if isinstance(outcome, MapOutput) and outcome.kept is None:
             name = names.map_output(task.order.attempt)
             self._kept[name] = KeptBytes(returned.kept, sum(outcome.sizes))
             outcome = msgspec.structs.replace(outcome, name=name)
@@ -348,8 +355,8 @@ class EnginePool:
         elif output is not None:
             output.unlink()
 
-    def _forget(self, job_id: str) -> None:
-        for name in [name for name in self._kept if names.job_of(name) == job_id]:
+    def _forget(self, *prefixes: str) -> None:
+        for name in [name for name in self._kept if name.startswith(prefixes)]:
             del self._kept[name]
 
 

@@ -4,6 +4,7 @@ Every error inside becomes an outcome here, and nowhere else. The worker sees an
 this code itself has a defect.
 
     order ── MapWork ────▶ read ─▶ map ─▶ group ─▶ combine ─▶ segments in the output file
+                           or, in a stage without a shuffle: read ─▶ map ─▶ results
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
@@ -53,6 +54,7 @@ from map_reduce.execution.shuffle.ranges import RangePartitioner, UnsortableKeys
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources, source_names
 from map_reduce.execution.shuffle.spill import Spiller
+from map_reduce.execution.stages import select_functions
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import get_split_bytes
@@ -63,6 +65,7 @@ from map_reduce.messages.work import (
     Counts,
     Failed,
     Failure,
+    KeptOutput,
     MapOutput,
     MapWork,
     Outcome,
@@ -117,10 +120,12 @@ def run_attempt(
             providing_origins(lambda: tracker.origin()),
             using_clock_pause(tracker.window.paused),
         ):
+            functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
             gauge = gauge or MemoryGauge(spill_threshold(order.memory_mb_max, slots=1))
             return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()
     except UserCodeFailure as failure:
+        failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
             release_frames(failure)
@@ -267,9 +272,24 @@ class _Attempt:
         self._tracker.origin = lambda: record_origin(split, batch, index)
 
     def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
-        ranges = RangePartitioner.loaded(work.bounds) if self._functions.sorts else None
+        functions, ranges = self._functions, None
+        if functions.open_writer is not None:
+            return self._map_only(work, functions.open_writer(self._output, self._local.digests))
+        if functions.bounds is not None:
+            ranges = RangePartitioner(functions.bounds)
+        elif functions.sorts:
+            ranges = RangePartitioner.loaded(work.bounds)
         with self._spiller(work.partitions, ranges) as spiller:
             return self._write_map_output(self._map_split(work, spiller), spiller, work.partitions)
+
+    def _map_only(self, work: MapWork, writer: ResultWriter) -> tuple[MapOutput, Path | None]:
+        with closing(writer), self._spiller(work.partitions) as spiller:
+            mapped = self._map_phase(work, spiller).write(writer)
+            kept = KeptOutput(writer.finish(), writer.sample())
+        counts = self._counts(mapped.records, mapped.bytes_in, writer.records, writer.bytes, 0)
+        sizes, rest = (0,) * work.partitions, self._tracker.window.rest
+        output = MapOutput("", sizes, counts, self._tally(), rest, kept)
+        return output, self._output if kept.part.ref else None
 
     def _write_map_output(
         self,
@@ -297,9 +317,11 @@ class _Attempt:
             yield Spiller(self._gauge, runs, ranges)
 
     def _map_split(self, work: MapWork | WholeWork, spiller: Spiller) -> MappedSplit:
+        return self._map_phase(work, spiller).run(on_restart=self._restart)
+
+    def _map_phase(self, work: MapWork | WholeWork, spiller: Spiller) -> MapPhase:
         functions, tracker, block = self._functions, self._tracker, self._local.split
-        task = MapPhase(work, block, functions, tracker, spiller, self._note, self._bad_records)
-        return task.run(on_restart=self._restart)
+        return MapPhase(work, block, functions, tracker, spiller, self._note, self._bad_records)
 
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""
@@ -335,11 +357,14 @@ class _Attempt:
 
     @contextmanager
     def _reduce_task(self) -> Iterator[ReducePhase]:
-        writer = create_result_writer(
-            self._functions.reduce, self._output, digests=self._local.digests
-        )
+        functions, tracker, folder = self._functions, self._tracker, self._output.parent
+        if functions.open_writer is None:
+            writer = create_result_writer(
+                functions.reduce, self._output, digests=self._local.digests
+            )
+        else:
+            writer = functions.open_writer(self._output, self._local.digests)
         with closing(writer) as results:
-            functions, tracker, folder = self._functions, self._tracker, self._output.parent
             yield ReducePhase(
                 functions, tracker, results, self._gauge, folder, self._note, self._bad_records
             )
@@ -368,6 +393,7 @@ class _Attempt:
             bytes_out,
             user_s=time.process_time() - self._start_s,
             spilled_bytes=spilled_bytes,
+            memory_bytes_max=self._gauge.bound_bytes,
         )
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from operator import length_hint
+from itertools import groupby
+from operator import itemgetter, length_hint
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError, InputUnreadableError
@@ -23,6 +24,7 @@ from map_reduce.messages.splits import (
     Split,
     TextFormat,
     UnreadFiles,
+    is_keyed,
 )
 from map_reduce.readers import split_reader
 from map_reduce.readers.frames import RowsWithBadRecords
@@ -88,9 +90,7 @@ def read_batches(
     if isinstance(split, UnreadFiles):
         return _report_unread_files(split, keep_bad)
     if isinstance(split, PartItems):
-        return _read_result_parts(
-            io.BytesIO(split.inline) if split.ref is None else open(_require_block(block), "rb")
-        )
+        return _read_result_parts(split, block)
     data = split.data if isinstance(split, InlineItems) else _require_block(block).read_bytes()
     return _read_items(split, data, keep_bad)
 
@@ -169,8 +169,7 @@ def describe_record(
         if without_reading or is_numbered(split) or lines_before(split) is None:
             return f"{batch.unit} {key} of {_describe_line_base(split, path)}"
         return f"{batch.unit} {record_key(split, batch, index)} of {path}"
-    keyed = isinstance(split, PartItems) or getattr(split, "keyed", False)
-    return f"key {format_value(key)}" if keyed else f"item {key}"
+    return f"key {format_value(key)}" if is_keyed(split) else f"item {key}"
 
 
 def is_numbered(split: Split) -> bool:
@@ -194,7 +193,7 @@ def record_origin(split: Split, batch: Batch, index: int) -> Origin:
     if isinstance(split, InlineItems | BlockItems):
         first = split.first_index if split.keyed else 0
         return Origin("", first + batch.positions[index])
-    return Origin("", None)
+    return Origin("", None if is_keyed(split) else batch.keys[index])
 
 
 def _require_block(block: Path | None) -> Path:
@@ -219,17 +218,39 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
         yield Batch(numbers, numbers, items, len(data))
 
 
-def _read_result_parts(file: BinaryIO) -> Iterator[Batch]:
+def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
     """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
-    with file:
+    with (
+        io.BytesIO(split.inline) if split.ref is None else open(_require_block(block), "rb") as file
+    ):
         end = file.seek(0, io.SEEK_END)
         file.seek(0)
         position = 0
         while file.tell() < end:
             what = "the results of the job that is the input"
             keys, values = load(file, what, InputUnreadableError)
-            yield Batch(range(position, position + len(keys)), keys, values, file.tell())
-            position += len(keys)
+            positions = range(position, position + len(values))
+            if split.first_index is None:
+                yield Batch(positions, keys, values, file.tell())
+            elif split.has_origins:
+                yield from _with_origins(positions, keys, values, file.tell())
+            else:
+                numbers = range(split.first_index + position, split.first_index + positions.stop)
+                items = list(zip(keys, values, strict=True)) if keys else values
+                yield Batch(positions, numbers, items, file.tell())
+            position = positions.stop
+
+
+def _with_origins(
+    positions: range, places: list[tuple[str, str, int]], items: list[Any], bytes_in: int
+) -> Iterator[Batch]:
+    """Yield stored items as if they were read from the places from which they have come."""
+    first = 0
+    for (path, unit), neighbours in groupby(places, itemgetter(0, 1)):
+        numbers = [number for _, _, number in neighbours]
+        same = slice(first, first + len(numbers))
+        yield Batch(positions[same], numbers, items[same], bytes_in, path, unit=unit)
+        first = same.stop
 
 
 class LinesOnDemand(Sequence[str]):

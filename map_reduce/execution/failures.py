@@ -42,6 +42,7 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
 from map_reduce.execution.faults import Fault, classify
+from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
@@ -102,6 +103,13 @@ class UserCodeFailure(Exception):
         self.original = original
         self.location = location
         self.unpicklable = unpicklable
+        self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
+
+    def name_step(self, step: StepLabel | None) -> None:
+        """Say in which step of a pipeline this has happened, unless that is known already."""
+        if step is not None and self.step is None:
+            detail = self.where.removeprefix("in reduce, ").removeprefix("from map, ")
+            self.step, self.where = step, f"in {step.text}{', ' if detail else ''}{detail}"
 
     @property
     def fault(self) -> Fault:

@@ -16,8 +16,10 @@ from map_reduce.execution.error_text import memory_advice
 from map_reduce.execution.failures import release_frames
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_reduce
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle.serialization import load
+from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import arrival
 
@@ -26,12 +28,27 @@ SEARCHED_BYTES_MAX = 16 << 20
 
 
 class LoadedFunctions(NamedTuple):
-    """The functions of a job. ``sorts``: whether results are sorted by key."""
+    """The functions of a job, or of one task of a pipeline (``stages.py``).
+
+    Attributes:
+        sorts: whether results are sorted by key.
+        bounds: the keys that cut the ranges, if the attempt's order does not have them.
+        step: the step that takes the pairs of map, for messages.
+        open_writer: creates the writer of the task's results, from a path and whether its digest is
+            needed. A map task that has one shuffles nothing, and writes its pairs there.
+        limit: such a task ends as soon as it has this many pairs.
+        flattens: whether reduce returns any number of results for a key, as an iterable.
+    """
 
     map: Callable[[Any, Any], Any]
     reduce: Callable[[Any, list[Any]], Any]
     combine: Callable[[Any, list[Any]], Any] | None
     sorts: bool = False
+    bounds: list[Any] | None = None
+    step: StepLabel | None = None
+    open_writer: Callable[[Path, bool], ResultWriter] | None = None
+    limit: int | None = None
+    flattens: bool = False
 
 
 def load_functions(pickled: bytes | BinaryIO, memory_mb_max: int = 0) -> LoadedFunctions:

@@ -8,6 +8,7 @@ from typing import Any
 
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.counting import CountingMap, with_ones
 from map_reduce.execution.reduce.formatting import FormattingReduce
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
 
@@ -21,10 +22,13 @@ def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
             function.prepare(folder)
 
 
-def begin_task(function: Any) -> TaskFunction:
-    """Start a map or reduce function for one task."""
+def begin_task(function: Any, *, record_by_record: bool = False) -> TaskFunction:
+    """Start a map or reduce function for one task. See :class:`PerTask` for the argument."""
     if isinstance(function, PerTask):
-        return function.begin()
+        return function.begin_record_by_record() if record_by_record else function.begin()
+    if isinstance(function, CountingMap):
+        counted = begin_task(function.map, record_by_record=record_by_record)
+        return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()))
     if isinstance(function, SortingReduce):
         inner = begin_task(function.reduce)
         return TaskFunction(SortingReduce(inner.call, function.key), inner.end)

@@ -14,7 +14,9 @@ from map_reduce.messages.tally import STACKS_MAX
 from map_reduce.util.environment import PACKAGE_FOLDER
 
 SAMPLE_INTERVAL_S = 0.05
-_WORKER_FOLDERS = tuple(os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "workers"))
+_WORKER_FOLDERS = tuple(
+    os.path.join(PACKAGE_FOLDER, name, "") for name in ("execution", "pipeline", "workers")
+)
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 _SITE_PACKAGES = tuple(
     os.path.join(_STANDARD_LIBRARY, f"{prefix}-packages", "") for prefix in ("site", "dist")

@@ -24,6 +24,10 @@ SPLIT_GAIN_MIN = 2
 """Keys must take so many times longer than the attempt has lasted."""
 
 
+RecordPlace = tuple[str, str, int]
+"""Where a record comes from: its file or "", what is counted there, such as "line", and its number."""
+
+
 class BatchProgress(NamedTuple):
     """The position in the batch of records or keys that is being processed."""
 
@@ -68,6 +72,7 @@ class ProgressTracker:
         note: if records are traced, called before each record is mapped and each key reduced.
         window: the records to map; the watcher can give some back.
         origin: the origin of the record that is being mapped, or None.
+        locate: returns the place of that record, in a map task.
         on_restart: called before the attempt repeats calls of the user's functions.
         partitions_left: how many partitions with keys follow the one that is being reduced.
     """
@@ -77,6 +82,7 @@ class ProgressTracker:
     def __init__(self, note: TraceRecord | None = None) -> None:
         self.note = note
         self.origin: OriginSource = return_none
+        self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
         self.partitions_left = 0
         self._batch = _NO_BATCH

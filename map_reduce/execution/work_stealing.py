@@ -115,6 +115,7 @@ class RecordWindow:
         size_bytes: int = 0,
     ) -> None:
         self.rest: Rest | None = None  # what was given back
+        self.has_ended_early = False
         self._first = first
         self._last = last
         self._patience_s = patience_s
@@ -138,6 +139,7 @@ class RecordWindow:
             sizer: gives the most records of each part when it begins.
         """
         self.close()
+        self.has_ended_early = False
         number = bytes_in = 0
         for batch in batches:
             if self._last is not None and number >= self._last:
@@ -209,6 +211,12 @@ class RecordWindow:
                 if was_mapping:
                     self._since_s = time.monotonic()
                     self._last_check = -1, 0.0
+
+    def end_early(self) -> None:
+        """Map no more records after the current one, and give none to others."""
+        with self._lock:
+            self.has_ended_early = True
+            self._left.given_back += len(list(self._left.values))
 
     def close(self) -> None:
         """Note that nothing is being mapped, so that nothing can be given back."""

@@ -16,7 +16,7 @@ from enum import Enum
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import BlockRef, Done, EndJob
+from map_reduce.messages import BlockRef, DeleteStageData, Done, EndJob
 from map_reduce.messages.identifiers import Member
 from map_reduce.records.steps import RecordEffect
 from map_reduce.transport.effects import Ask, AskAll
@@ -101,9 +101,9 @@ class Driver(Protocol):
         """Drop waiting steps, and return when the running ones have ended."""
 
 
-def send_end_job(member: Member, message: EndJob) -> Steps[None]:
-    """Notify a node of a job's end. The message can be lost; it is repeated a few times if the node
-    is only busy."""
+def send_end_job(member: Member, message: EndJob | DeleteStageData) -> Steps[None]:
+    """Notify a node of the end of a job or a stage. The message can be lost; it is repeated a few
+    times if the node is only busy."""
     for tries_left in reversed(range(END_JOB_TRIES)):
         try:
             yield Ask(member.address, message, (Done,))

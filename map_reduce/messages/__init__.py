@@ -27,6 +27,7 @@ else:
             "requests",
             "ring",
             "splits",
+            "stages",
             "tally",
             "timeline",
             "timeouts",

@@ -15,6 +15,7 @@ from map_reduce.messages.base import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
+from map_reduce.messages.stages import StagePlan, StageProgress
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Failure, Functions, OutputPart, WrittenLine
 
@@ -28,6 +29,9 @@ CUT_OFF = -2
 
 ENDED = ("done", "failed", "cancelled")
 """The phases of jobs that have ended."""
+
+MAP_SHARE = 0.75
+"""The share of a job's work that counts as done when all map tasks are done."""
 
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +105,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     submitted_at_s: float  # the client's wall clock, for people
     rules: TaskRules = TaskRules()
     bounds: bytes = b""  # pickled keys that cut the ranges of a job that sorts; for workers alone
+    plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
 
 
 class SubmitJob(ClientRequest, frozen=True):
@@ -185,6 +190,22 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     input_bytes_total: int = 0
     attempts_failed: int = 0
     elapsed_s: float = 0.0
+    stages: tuple[StageProgress, ...] = ()  # of a pipeline
+
+    @property
+    def fraction(self) -> float:
+        """The share of the work that is done, by bytes if they are known, otherwise by tasks. Each
+        stage of a pipeline counts the same."""
+        if self.phase == "done":
+            return 1.0
+        if self.stages:
+            return sum(stage.fraction for stage in self.stages) / len(self.stages)
+        if self.input_bytes_total:  # tasks can be added, but not bytes
+            mapped = self.input_bytes_done / self.input_bytes_total
+        else:
+            mapped = self.map_tasks_done / max(1, self.map_tasks_total)
+        reduced = self.reduce_tasks_done / max(1, self.reduce_tasks_total)
+        return min(1.0, mapped) * MAP_SHARE + reduced * (1 - MAP_SHARE)
 
 
 class JobStatus(Response, frozen=True):

@@ -20,10 +20,12 @@ class LocalInput(NamedTuple):
 
     ``functions`` is None if they are inline in the message. ``split`` is the file of a block split,
     and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
-    whether anybody will check the digest of the attempt's results.
+    whether anybody will check the digest of the attempt's results. ``side_inputs`` are in the order
+    of those in the attempt's order.
     """
 
     functions: Path | None = None
     split: Path | None = None
     sources: tuple[LocalSource, ...] = ()
     digests: bool = True
+    side_inputs: tuple[Path, ...] = ()

@@ -8,6 +8,7 @@ place on the ring is the job's place, and the nodes that hold it watch the job.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from map_reduce.messages.work import AttemptId
 
@@ -108,6 +109,24 @@ def result_parts(job_id: str, epoch: int) -> str:
     return f"{job_id}/parts/{epoch}"
 
 
+def sample(attempt: AttemptId) -> str:
+    """The sample of the keys in an attempt's result."""
+    return f"{result(attempt)}.sample"
+
+
+def stage_end(job_id: str, epoch: int, stage: int) -> str:
+    """The end of a stage, as the master of an epoch has decided it."""
+    return f"{job_id}/parts/{epoch}.{stage}"
+
+
+def stage_prefixes(job_id: str, shuffles: Iterable[int], outputs: Iterable[int]) -> list[str]:
+    """The prefixes of the map outputs of some stages, and of the output of some."""
+    return [
+        *(f"{job_id}/map/{stage}-" for stage in shuffles),
+        *(f"{job_id}/result/{stage}-" for stage in outputs),
+    ]
+
+
 def _chosen(name: str, choice: int) -> str:
     return f"{name}~{choice}" if choice else name
 
@@ -115,7 +134,8 @@ def _chosen(name: str, choice: int) -> str:
 def attempt_suffix(attempt: AttemptId) -> str:
     """A name that no other attempt of the job in the same phase has."""
     part = f".{attempt.first}" if attempt.first else ""
-    return f"{attempt.task}.{attempt.epoch}.{attempt.number}{part}"
+    stage = f"{attempt.stage}-" if attempt.stage else ""
+    return f"{stage}{attempt.task}.{attempt.epoch}.{attempt.number}{part}"
 
 
 class NamesByJob:

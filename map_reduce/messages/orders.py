@@ -70,6 +70,7 @@ class AdoptJob(NodeRequest, frozen=True):
     committed_finals: bytes
     outputs: tuple[OutputKey, ...]
     committed_parts: tuple[tuple[int, int], ...] = ()
+    stage: int = 0  # to which all these tasks belong
 
 
 class JobAdopted(Response, frozen=True):
@@ -127,6 +128,18 @@ class AttemptsRunning(NodeRequest, frozen=True):
     job_id: str
     node: Member
     running: tuple[Running, ...]
+
+
+class DeleteStageData(NodeRequest, frozen=True):
+    """To every node: no later stage of this job needs the map outputs of the stages ``shuffles``,
+    or the output of the stages ``outputs``. -> Done
+
+    Like EndJob, it is sent only after the job's record says so.
+    """
+
+    job_id: str
+    shuffles: tuple[Count, ...]
+    outputs: tuple[Count, ...]
 
 
 class EndJob(NodeRequest, frozen=True):

@@ -16,6 +16,7 @@ from map_reduce.messages.orders import *
 from map_reduce.messages.records import *
 from map_reduce.messages.ring import *
 from map_reduce.messages.splits import *
+from map_reduce.messages.stages import *
 from map_reduce.messages.tally import *
 from map_reduce.messages.timeline import *
 from map_reduce.messages.work import *

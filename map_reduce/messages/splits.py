@@ -55,11 +55,17 @@ class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """(key, result) pairs that other jobs have made: pickled ([keys], [values]), one after another,
-    inline or in a block of another job."""
+    inline or in a block of another job.
+
+    With a ``first_index``, they are the items of a pipeline, numbered from there: each pair, or each
+    value if there are no keys or if the keys are the items' origins (``has_origins``).
+    """
 
     inline: bytes
     ref: BlockRef | None
     count: int
+    first_index: int | None = None
+    has_origins: bool = False
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
@@ -228,6 +234,13 @@ def get_split_block(split: Split) -> BlockRef | None:
 def count_split_records(split: Split) -> int | None:
     """The number of records in a split; None if unknown, for example for text."""
     return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
+
+
+def is_keyed(split: Split) -> bool:
+    """Whether the split's records have keys of their own, as those of a mapping or a job do."""
+    if isinstance(split, PartItems):
+        return split.first_index is None
+    return isinstance(split, InlineItems | BlockItems) and split.keyed
 
 
 def get_split_path(split: Split) -> str:

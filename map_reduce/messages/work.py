@@ -7,7 +7,7 @@ import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.splits import BlockRef, Split
+from map_reduce.messages.splits import BlockRef, PartItems, Split
 from map_reduce.messages.tally import Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
@@ -21,6 +21,9 @@ SAMPLE_RANGES_MAX = 4096
 BOUNDS_BYTES_MAX = 32 << 10
 """Limit for the pickled keys that cut ranges. Every map task's order contains them, so there are
 fewer if keys are large."""
+
+JOINED_BYTES_MAX = 64 << 10
+"""Largest size of small parts that are joined to one split."""
 
 
 class Functions(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +63,48 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
     packing: Literal["", "gz", "zst"] = ""  # compression of that text
 
+    @property
+    def size_bytes(self) -> int:
+        return len(self.inline) if self.ref is None else self.ref.size_bytes
+
+
+def parts_to_splits(
+    parts: Iterable[OutputPart], *, as_items: bool = False, has_origins: bool = False
+) -> tuple[PartItems, ...]:
+    """Return the parts as the input of another job or stage, in order: a split for each block, and
+    one for neighbours that are small enough to be sent with an order. See :class:`PartItems`."""
+    splits: list[PartItems] = []
+    index = 0
+    for part in parts:
+        last = splits[-1] if splits else None
+        inline = part.inline if last is None else last.inline + part.inline
+        joins = last is not None and last.ref is None and part.ref is None
+        if last is not None and joins and len(inline) <= JOINED_BYTES_MAX:
+            count = last.count + part.records
+            splits[-1] = msgspec.structs.replace(last, inline=inline, count=count)
+        elif part.records:
+            first_index = index if as_items else None
+            splits.append(PartItems(part.inline, part.ref, part.records, first_index, has_origins))
+        index += part.records
+    return tuple(splits)
+
+
+class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
+    """The output of a map task in a stage without a shuffle: a part of the stage's output, and a
+    sample of its keys if a later stage needs one."""
+
+    part: OutputPart
+    sample: OutputPart | None = None
+
+
+class SideInput(msgspec.Struct, frozen=True, array_like=True):
+    """Data that every task of a stage needs: all output of an earlier stage, or its samples. The
+    block ``end`` lists them (``StageEnd``)."""
+
+    stage: Count
+    end: BlockRef
+    is_sample: bool = False
+
 
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     """A line that user code has written.
@@ -78,6 +123,7 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     text: str
     is_output: bool  # on standard output
     raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
+    stage: int = 0
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
@@ -108,7 +154,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     Only the records ``first`` … ``last`` - 1 of the split are mapped, counted from 0; without
     ``last``, all that follow. ``patience_s``: see WholeWork. ``again``: they were mapped before,
-    and that output was lost or of no use.
+    and that output was lost or of no use. ``input``: the split's input among those of its stage.
     """
 
     split: Split
@@ -118,6 +164,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     last: Count | None = None
     patience_s: float = HEAVY_S
     again: bool = False
+    input: Count = 0
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -187,7 +234,8 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
 
     ``epoch`` is that of the master that started it: a later master counts from 0 again, and need
     not know all earlier attempts. A map task is identified by its split, ``task``, and by the
-    ``first`` record of the split that it maps.
+    ``first`` record of the split that it maps. The tasks of a pipeline are numbered within their
+    ``stage``, which is 0 in other jobs.
     """
 
     job_id: str
@@ -196,10 +244,12 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
     number: int  # from 0
     epoch: int = 1
     first: int = 0
+    stage: int = 0
 
     def __str__(self) -> str:
         part = f" from record {self.first} on" if self.first else ""
-        return f"{self.phase} task {self.task}{part}, attempt {self.number + 1}"
+        stage = f"stage {self.stage}, " if self.stage else ""
+        return f"{stage}{self.phase} task {self.task}{part}, attempt {self.number + 1}"
 
 
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -223,6 +273,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     memory_mb_max: MebiBytes = 0
     priority: Priority = 1.0
     profile: bool = False
+    side_inputs: tuple[SideInput, ...] = ()
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):
@@ -237,6 +288,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     watched_s: float = 0.0  # how long the process was sampled for what it does,
     in_user_code_s: float = 0.0  # and how much of that was in the user's functions
     spilled_bytes: Count = 0
+    memory_bytes_max: Count = 0  # what its process could have used before it had to spill
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):
@@ -259,13 +311,15 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
 
 class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The node that made the output serves it as ``name``. Its partitions follow one another, with
-    the lengths ``sizes``. ``rest``: the records that were given back and are not in it."""
+    the lengths ``sizes``. ``rest``: the records that were given back and are not in it. In a stage
+    without a shuffle it is empty, and the task's items are ``kept`` in the ring."""
 
     name: str
     sizes: tuple[Count, ...]
     counts: Counts
     tally: Tally = Tally()
     rest: Rest | None = None
+    kept: KeptOutput | None = None
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -20,6 +20,7 @@ from map_reduce.messages import (
     AttemptsRunning,
     CancelJob,
     CheckFunctions,
+    DeleteStageData,
     GetCheck,
     GetJob,
     GetTasks,
@@ -75,6 +76,7 @@ class JobHandlers(NamedTuple):
             OrderAttempts: attempts.handle_orders,
             WatchJobs: masters.watched,
             AdoptJob: attempts.adopt,
+            DeleteStageData: attempts.delete_stage_data,
             CheckFunctions: attempts.check,
             GetCheck: lambda m: attempts.verdict(m.check_id),
         }

@@ -45,6 +45,10 @@ class WorkerPool(Protocol):
         """End the attempts, running or queued, whose id begins with these values (:func:`matches`),
         without reporting them."""
 
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Delete the map outputs and side inputs whose names begin like this, if the pool keeps
+        any."""
+
     def running(self) -> tuple[Running, ...]:
         """The tasks' attempts that are in slots now."""
 

@@ -313,16 +313,18 @@ def _combine_small_files(
     )
 
 
-def read_file_blocks(files: FileInput, slots: int) -> Iterator[TextBlock | UnreadFile]:
+def read_file_blocks(
+    files: FileInput, slots: int, block_bytes: int = 0
+) -> Iterator[TextBlock | UnreadFile]:
     """Yield the uncompressed text of the files, in order, in blocks of whole lines; reads on
-    demand.
+    demand. Unless ``block_bytes`` is given, their size depends on the number of slots.
 
     Raises:
         InputMissingError, InputUnreadableError: a file cannot be opened, read or uncompressed.
         InputEncodingError: a file that has to be re-encoded is not in its encoding; the message has
             the position in the uncompressed file.
     """
-    block_bytes = _clamp(
+    block_bytes = block_bytes or _clamp(
         files.size_bytes // (slots * SPLITS_PER_SLOT), BLOCK_BYTES_MIN, BLOCK_BYTES_MAX
     )
     yield from files.unread

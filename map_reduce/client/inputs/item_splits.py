@@ -109,13 +109,14 @@ def item_chunks(
     size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
-    while batch := take(max(items_per_chunk, min(size, fitting))):
+    while batch := take(_round_up(max(items_per_chunk, min(size, fitting)), items.multiple)):
         if (
             not index
             and len(batch) < single_task_items
             and (items.length or 0) <= single_task_items
         ):
-            batch = _extend_if_small(batch, take, single_task_items, items.keyed)
+            most = _round_up(single_task_items, items.multiple)
+            batch = _extend_if_small(batch, take, most, items.keyed)
             size = max(size, len(batch))
         for chunk in _pickle_chunks(batch, index, items.keyed):
             data_bytes += len(chunk.data)
@@ -123,6 +124,10 @@ def item_chunks(
         index += len(batch)
         fitting = CHUNK_BYTES_TARGET * index // data_bytes
         size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
+
+
+def _round_up(count: int, multiple: int) -> int:
+    return count + -count % multiple
 
 
 def _extend_if_small(

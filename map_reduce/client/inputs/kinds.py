@@ -18,12 +18,14 @@ class ItemInput(msgspec.Struct, frozen=True):
     """Items, or (key, value) pairs if ``keyed``. ``length`` is None if unknown.
 
     An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
+    Each split gets a ``multiple`` of this many items, if they fit.
     """
 
     records: Iterable[Any]
     keyed: bool
     length: int | None
     is_stable: bool = False
+    multiple: int = 1
 
 
 class FileInput(msgspec.Struct, frozen=True):

@@ -15,6 +15,11 @@ _ORIGIN = b"\x06origin"
 """That name as pickle and marshal write it, after its length; not as a part of any text."""
 
 
+def asks_for_origins(job: Job, pickled: bytes) -> bool:
+    """Whether a job lists its bad records, or its pickled functions name ``origin``."""
+    return job.options.skip is not None or _ORIGIN in pickled
+
+
 def needs_line_numbers(job: Job, pickled: bytes) -> bool:
     """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
 
@@ -30,7 +35,7 @@ def needs_line_numbers(job: Job, pickled: bytes) -> bool:
         function, key_index = function.__func__, 1
     elif type(function).__module__ == "map_reduce.maps":
         function, key_index = type(function).__call__, 1
-    if not isinstance(function, FunctionType) or job.options.skip or _ORIGIN in pickled:
+    if not isinstance(function, FunctionType) or asks_for_origins(job, pickled):
         return True
     code = function.__code__
     if code.co_argcount <= key_index or not _INTROSPECTING.isdisjoint(code.co_names):

@@ -46,11 +46,13 @@ STAMPS_PER_MESSAGE_MAX = 2_000
 
 
 class SplitInput(NamedTuple):
-    """An input after splitting. ``readers`` are the nodes that can open its files, if any."""
+    """An input after splitting. ``readers`` are the nodes that can open its files, if any.
+    ``ends``: for each of several inputs, the index after its last split."""
 
     splits: tuple[Split, ...]
     readers: tuple[Member, ...]
     input_bytes: int
+    ends: tuple[int, ...] = ()
 
 
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
@@ -116,6 +118,7 @@ class InputSplitter:
             tuple(split for part in inputs for split in part.splits),
             next((part.readers for part in inputs if part.readers), ()),
             sum(part.input_bytes for part in inputs),
+            tuple(itertools.accumulate(len(part.splits) for part in inputs)),
         )
 
     def store(self, source: ItemInput | FileInput) -> tuple[Split, ...]:
@@ -163,7 +166,12 @@ class InputSplitter:
     def _split_sample(self, source: SampleInput) -> Iterator[Split]:
         self._check()
         for piece in source.pieces:
-            yield self._store_text(piece) if isinstance(piece, file_splits.TextBlock) else piece
+            if isinstance(piece, file_splits.TextBlock):
+                yield self._store_text(piece)
+            elif isinstance(piece, InlineItems) and len(piece.data) > SPEC_INLINE_BYTES_MAX:
+                yield piece.in_block(self._put(piece.data))
+            else:
+                yield piece
 
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> tuple[Split, ...]:
         splits: list[Split] = []

@@ -19,13 +19,10 @@ from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
 )
-from map_reduce.messages import BlockRef, JobStatus, OutputPart, PartItems, names
+from map_reduce.messages import BlockRef, JobStatus, OutputPart, names
 from map_reduce.pickling.results import Lists, read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
-
-JOINED_BYTES_MAX = 64 << 10
-"""Largest size of small parts that are joined to one split."""
 
 ResultPairs = list[tuple[Any, Any]]
 
@@ -91,18 +88,3 @@ def saved_format(status: JobStatus) -> str:
         return ""
     first = status.parts[0]
     return f"{first.form}.{first.packing}" if first.packing else first.form
-
-
-def parts_to_splits(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
-    """Return the parts as the input of another job, in order: a split for each block, and one for
-    neighbours that are small enough to be sent with the job."""
-    splits: list[PartItems] = []
-    for part in parts:
-        last = splits[-1] if splits else None
-        inline = part.inline if last is None else last.inline + part.inline
-        joins = last is not None and last.ref is None and part.ref is None
-        if last is not None and joins and len(inline) <= JOINED_BYTES_MAX:
-            splits[-1] = PartItems(inline, None, last.count + part.records)
-        elif part.records:
-            splits.append(PartItems(part.inline, part.ref, part.records))
-    return tuple(splits)

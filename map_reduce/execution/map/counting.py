@@ -13,11 +13,15 @@ class CountingMap:
         self.map = map
 
     def __call__(self, key: Any, value: Any) -> Any:
-        pairs = self.map(key, value)
-        try:
-            return map(_with_one, pairs)
-        except TypeError:
-            return pairs  # not pairs: the caller reports that
+        return with_ones(self.map(key, value))
+
+
+def with_ones(pairs: Any) -> Any:
+    """Return the pairs with 1 in place of each value."""
+    try:
+        return map(_with_one, pairs)
+    except TypeError:
+        return pairs  # not pairs: the caller reports that
 
 
 def _with_one(pair: Any) -> Any:

@@ -14,7 +14,7 @@ from operator import length_hint
 from typing import Any
 
 from map_reduce.counters import Origin
-from map_reduce.errors import MapReduceError
+from map_reduce.errors import MapError, MapReduceError
 from map_reduce.execution.batches import (
     Batch,
     describe_record,
@@ -24,8 +24,9 @@ from map_reduce.execution.batches import (
 )
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.progress import BatchProgress, ProgressTracker, TraceRecord
+from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.steps import StepFailure, StepLabel
 from map_reduce.execution.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split
 
@@ -37,6 +38,7 @@ class SplitCursor:
 
     Args:
         note: is cleared before records are read, so that a crash in reading is traced to no record.
+        step: the step of a pipeline that takes the pairs, for messages.
 
     Attributes:
         batch: the records that are being mapped; empty before the first and after the last.
@@ -50,7 +52,9 @@ class SplitCursor:
         batches: Iterator[Batch],
         tracker: ProgressTracker,
         note: TraceRecord | None,
+        step: StepLabel | None = None,
     ) -> None:
+        self.step = step
         self.batch = _NO_BATCH
         self.records = 0
         self.bytes_in = 0
@@ -85,9 +89,11 @@ class SplitCursor:
             yield keys, values
             self._clear_note()
             given_back, self.bytes_in = window.leave()
+            self.records += len(batch.values) - given_back
+            if window.has_ended_early:
+                break
             if length_hint(keys) > given_back:
                 raise BatchEndedEarly
-            self.records += len(batch.values) - given_back
         window.close()
         self.batch = _NO_BATCH
 
@@ -116,6 +122,11 @@ class SplitCursor:
         """Return the origin of the current record, or None if there is none."""
         return record_origin(self._split, self.batch, self._index()) if self.batch.values else None
 
+    def locate(self) -> RecordPlace:
+        """Return the place of the current record."""
+        batch = self.batch
+        return batch.path, batch.unit, record_origin(self._split, batch, self._index()).number or 0
+
     def failure(
         self,
         kind: type[MapReduceError],
@@ -124,16 +135,39 @@ class SplitCursor:
         detail: str = "",
     ) -> UserCodeFailure:
         """Return a failure at the current record. ``detail`` is appended to its place."""
+        return self._failure(UserCodeFailure(kind, detail, headline, original), self.step, None)
+
+    def step_failure(self, failed: StepFailure) -> UserCodeFailure:
+        """Return the failure of a pipeline's step at the current record."""
         batch = self.batch
+        is_record = bool(batch.values) and batch.values[self._index()] is failed.item
+        detail = "" if is_record else f"; the step got {format_value(failed.item)}"
+        failure = UserCodeFailure(MapError, detail, original=failed.error)
+        return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
+
+    def _failure(
+        self, failure: UserCodeFailure, step: StepLabel | None, call: tuple[Any, Any] | None
+    ) -> UserCodeFailure:
+        """Put the function and the current record before the failure's ``where``."""
+        batch, function = self.batch, "map" if step is None else step.text
+        failure.step = step
         if not batch.values:
-            return UserCodeFailure(kind, f"in map{detail}", headline, original)
+            failure.where = f"in {function}{failure.where}"
+            if call is not None:  # the last batch of a step; an attempt can look for its bad record
+                failure.location = RecordLocation("map", -1, function, "", call)
+            return failure
         index, name = self._index(), self.name()
         record = format_value(batch.values[index])
-        call = record_key(self._split, batch, index), batch.values[index]
+        if step is None:
+            call = record_key(self._split, batch, index), batch.values[index]
         has_number = batch.unit if batch.path else isinstance(batch.keys, range)
-        where = f"in map, at {name}{' (counted from 0)' if has_number else ''}: {record}{detail}"
-        location = RecordLocation("map", self.position, name, record, call)
-        return UserCodeFailure(kind, where, headline, original, location=location)
+        place = f"{name}{' (counted from 0)' if has_number else ''}"
+        if step is not None and step.follows_batch:
+            place = f"the batch that ends with {place}"
+        failure.where = f"in {function}, at {place}: {record}{failure.where}"
+        name = name if step is None else f"{name}, in {step.text}"
+        failure.location = RecordLocation("map", self.position, name, record, call)
+        return failure
 
     def _index(self) -> int:
         return max(0, self._tracker.window.position())

@@ -10,6 +10,7 @@ from map_reduce.execution.error_text import format_value, user_frames
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.shuffle.key_errors import find_key_method
+from map_reduce.execution.steps import StepFailure
 
 PAIR_TYPES = (tuple, list)
 """The types of pairs. A str, set or dict with two items would unpack, but is a mistake."""
@@ -31,6 +32,8 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
         pair: the last pair that map gave. A bad pair always causes an error at once. So if this one
             is good, the error was raised in the user's map.
     """
+    if isinstance(error, StepFailure):
+        return cursor.step_failure(error)
     if pair is not NO_PAIR and (failure := _pair_failure(cursor, error, pair)):
         return failure
     if isinstance(error, StopIteration):
@@ -45,7 +48,7 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
 def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserCodeFailure | None:
     """Return what is wrong with a pair, or None if nothing is."""
     if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
-        return cursor.failure(BadPairError, _explain_bad_pair(pair))
+        return cursor.failure(BadPairError, _explain_bad_pair(pair, cursor.step is not None))
     key = pair[0]
     if isinstance(error, BadKeyError):
         headline = f"the key {format_value(key)} cannot be used for grouping: {error}"
@@ -61,10 +64,15 @@ def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserC
     return None
 
 
-def _explain_bad_pair(result: Any) -> str:
+def _explain_bad_pair(result: Any, is_item: bool) -> str:
     kind = type(result).__name__
     if isinstance(result, tuple | list):
         kind += f" and length {len(result)}"
+    if is_item:
+        return (
+            f"the item {format_value(result)}, of type {kind}, is not a (key, value) pair; make "
+            "pairs first, as in .map(lambda item: (key, value)), or use group_by(key)"
+        )
     return (
         f"map returned {format_value(result)}, of type {kind}, instead of a (key, value) "
         "pair; return a list of pairs, as in [(key, value)], or yield pairs"

@@ -32,6 +32,7 @@ from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.steps import StepFailure
 
 BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
 """How many records are mapped between two checks of memory."""
@@ -75,7 +76,7 @@ class Mapper:
             RestartNeeded: the collector cannot go on.
         """
         cursor = self._cursor
-        self._tracker.origin = cursor.origin
+        self._tracker.origin, self._tracker.locate = cursor.origin, cursor.locate
         try:
             for keys, records in cursor.read(self._batch_sizer):
                 self._map_batch(keys, records)
@@ -144,6 +145,7 @@ class Mapper:
         """
         if isinstance(error, UserCodeFailure | RestartNeeded):
             raise error
-        if isinstance(error, Exception) and not isinstance(error, MemoryError):
+        cause = error.error if isinstance(error, StepFailure) else error
+        if isinstance(cause, Exception) and not isinstance(cause, MemoryError):
             self._collector = self._collector.optimize(0)
         return map_failure(self._cursor, error, pair)

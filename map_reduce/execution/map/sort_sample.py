@@ -84,7 +84,7 @@ def sample_bounds(
         raise UnsortableKeys(error, origins_text) from error
     combines = functions.combine is not None
     weights = [1 if combines else len(groups[key]) for key in keys]
-    bounds = _quantiles(keys, weights, ranges)
+    bounds = choose_bounds(keys, weights, ranges)
     try:
         while len(pickled := dump_lists(bounds)) > BOUNDS_BYTES_MAX:
             bounds = bounds[1::2]
@@ -217,7 +217,7 @@ def _first_records(batches: Iterator[Batch]) -> Iterator[tuple[Batch, int]]:
     return islice(records, SAMPLE_RECORDS_MAX)
 
 
-def _quantiles(keys: list[Any], weights: list[int], ranges: int) -> list[Any]:
+def choose_bounds(keys: list[Any], weights: list[int], ranges: int) -> list[Any]:
     """The first keys of ranges of about equal weight.
 
     There are at most ``ranges`` - 1. A key with the weight of several ranges gets its own.

@@ -6,7 +6,8 @@ There are up to three passes over the split. Nearly all tasks need only one:
 2. The map loop runs with the fastest collector, which converts itself if it has to.
 3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
 
-An attempt that skips bad records only makes the last pass.
+An attempt that skips bad records only makes the last pass. One that shuffles nothing has a single
+collector (:meth:`MapPhase.write`).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from map_reduce.execution.map.collectors.contract import (
     RestartNeeded,
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
+from map_reduce.execution.map.collectors.part import PartCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
@@ -35,6 +37,8 @@ from map_reduce.execution.map.mapper import Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.map.wrappers import SkippingMap, TracingMap
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.messages.work import MapWork, WholeWork
 
@@ -93,6 +97,11 @@ class MapPhase:
                 on_restart()
         return self._map_generally()
 
+    def write(self, writer: ResultWriter) -> MappedSplit:
+        """Map the split, and hand all pairs to the writer. Raises as :meth:`run`."""
+        collector = PartCollector(writer, self._functions.limit, self._tracker.window.end_early)
+        return self._map(collector, self._functions.map, self._new_context())
+
     def _can_count_text(self) -> bool:
         work, functions = self._work, self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
@@ -119,15 +128,15 @@ class MapPhase:
         self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
     ) -> MappedSplit:
         note, bad_records = self._note, self._bad_records
-        function, end = begin_task(function)
-        cursor = SplitCursor(self._work.split, self._read(), self._tracker, note)
+        function, end = begin_task(function, record_by_record=bad_records is not None)
+        cursor = SplitCursor(
+            self._work.split, self._read(), self._tracker, note, self._functions.step
+        )
         if note is not None:
             function = TracingMap(function, cursor, note)
         if bad_records is not None:
-            assert isinstance(collector, GroupCollector)
-            function = SkippingMap(
-                function, cursor, bad_records, collector.groups, context.sorts, note
-            )
+            groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
+            function = SkippingMap(function, cursor, bad_records, groups, context.sorts, note)
         segments = Mapper(function, end, cursor, collector, context, self._tracker).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 

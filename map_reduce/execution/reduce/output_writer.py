@@ -109,8 +109,13 @@ class ResultWriter:
         except MemoryError:
             raise
         except Exception as error:  # a user's __reduce__ can raise anything
-            raise _explain_unpicklable(keys, values, error) from error
+            raise self._explain_unpicklable(keys, values, error) from error
         self._append(data)
+
+    def _explain_unpicklable(
+        self, keys: list[Any], values: list[Any], error: Exception
+    ) -> UserCodeFailure:
+        return _explain_unpicklable(keys, values, error)
 
     def _append(self, data: bytes) -> None:
         self.bytes += len(data)
@@ -142,6 +147,10 @@ class ResultWriter:
         self._file.close()
         digest = UNCHECKED if self._digest is None else self._digest.digest()
         return OutputPart(self.records, b"", BlockRef("", self.bytes, digest))
+
+    def sample(self) -> OutputPart | None:
+        """Return a sample of the keys that were written, if a later stage needs one."""
+        return None
 
     def close(self) -> None:
         """Close the file in any case. Harmless after :meth:`finish`."""

@@ -30,6 +30,7 @@ from map_reduce.execution.reduce.output_writer import ResultWriter, TextWriter, 
 from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.reduce.wrappers import (
     SKIPPED,
+    FlatteningReduce,
     SkippingReduce,
     TracingReduce,
     reduce_failure,
@@ -82,6 +83,7 @@ class ReducePhase:
         self._tracker = tracker
         tracker.origin = return_none
         self._note = note
+        self._step, self._flattens = functions.step, functions.flattens
         self._skips = bad_records is not None
         self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
@@ -96,7 +98,9 @@ class ReducePhase:
         if note is not None:
             self._function = TracingReduce(self._function, tracker, note)
         if bad_records is not None:
-            self._function = SkippingReduce(self._function, bad_records, note)
+            self._function = SkippingReduce(self._function, bad_records, note, functions.step)
+        if functions.flattens:
+            self._function = FlatteningReduce(self._function, results)
 
         reduce_adds = reduces_by_adding(unwrap_reduce(functions.reduce))
         adds = is_plain and (reduce_adds or reduces_by_adding(functions.combine))
@@ -199,12 +203,12 @@ class ReducePhase:
             raise
         except BaseException as error:
             index = progress.position()
-            raise reduce_failure(keys[index], lists[index], original=error) from error
+            raise reduce_failure(keys[index], lists[index], "", error, self._step) from error
         if count < len(keys):  # the exception was taken for the end of the keys
             raise reduce_failure(keys[count], None, _STOP_ITERATION, StopIteration())
         if self._note is not None:
             self._note("", -1, "", "")
-        if results:
+        if results and not self._flattens:
             self._keep(keys, lists, results)
 
     def _write_lines(self, keys: list[Any], results: Iterator[Any]) -> int:
@@ -214,11 +218,11 @@ class ReducePhase:
     def _keep(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
         """Hand results to the writer. Those that are iterators are read first."""
         if any(map(is_pickled_as_list, set(map(type, results)))):
-            for index, result in enumerate(results):
+            for index, (key, result) in enumerate(zip(keys, results, strict=True)):
                 try:
                     results[index] = read_iterator(result)
                 except BaseException as error:
-                    raise reduce_failure(keys[index], lists[index], original=error) from error
+                    raise reduce_failure(key, lists[index], "", error, self._step) from error
         if self._skips:
             keys = [key for key, result in zip(keys, results, strict=True) if result is not SKIPPED]
             results = [result for result in results if result is not SKIPPED]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from map_reduce.errors import ReduceError
@@ -15,14 +16,38 @@ from map_reduce.execution.bad_records import BadRecordFilter
 from map_reduce.execution.error_text import format_value, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
+from map_reduce.execution.steps import StepFailure, StepLabel
 from map_reduce.messages.tally import Suspect
 
 ReduceCallable = Callable[[Any, list[Any]], Any]
 
 SKIPPED: Any = object()
 """The result of a key that is left out."""
+
+
+FLATTENED_AT_A_TIME = 1 << 12
+
+
+class FlatteningReduce:
+    """Hands each of the results of a key to the writer, as they come. Returns nothing."""
+
+    def __init__(self, function: ReduceCallable, results: ResultWriter) -> None:
+        self._function = function
+        self._results = results
+
+    def __call__(self, key: Any, values: list[Any]) -> None:
+        results, items = self._results, self._function(key, values)
+        if items is SKIPPED:
+            return
+        rest = iter(items)
+        while chunk := list(islice(rest, FLATTENED_AT_A_TIME)):
+            results.values += chunk
+            results.keys += [key] * len(chunk)
+            if len(results.keys) >= FLATTENED_AT_A_TIME:
+                results.flush()
 
 
 class TracingReduce:
@@ -49,11 +74,17 @@ class SkippingReduce:
 
     Args:
         note: ends the note of a :class:`TracingReduce`, if there is one.
+        step: the step of a pipeline that reduces.
     """
 
     def __init__(
-        self, function: ReduceCallable, bad_records: BadRecordFilter, note: TraceRecord | None
+        self,
+        function: ReduceCallable,
+        bad_records: BadRecordFilter,
+        note: TraceRecord | None,
+        step: StepLabel | None = None,
     ) -> None:
+        self._step = step
         self._function = function
         self._bad_records = bad_records
         self._note = note
@@ -79,7 +110,7 @@ class SkippingReduce:
             failure = (
                 error
                 if isinstance(error, UserCodeFailure)
-                else reduce_failure(key, values, "", error)
+                else reduce_failure(key, values, "", error, self._step)
             )
             bad_records.failed("reduce", key_position(key), failure)
             return SKIPPED
@@ -90,16 +121,29 @@ class SkippingReduce:
 
 
 def reduce_failure(
-    key: Any, values: list[Any] | None, headline: str = "", original: BaseException | None = None
+    key: Any,
+    values: list[Any] | None,
+    headline: str = "",
+    original: BaseException | None = None,
+    step: StepLabel | None = None,
 ) -> UserCodeFailure:
     """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
     where = f"key {format_value(key)}"
-    location = RecordLocation(
-        "reduce", key_position(key), where, "", None if values is None else (key, values)
-    )
-    return UserCodeFailure(
+    call = None if values is None else (key, values)
+    if isinstance(original, StepFailure):
+        step, call, original = (
+            original.label,
+            (original.label.number, (original.item,)),
+            original.error,
+        )
+    elif step is not None and call is not None:
+        call = step.number, call
+    location = RecordLocation("reduce", key_position(key), where, "", call)
+    failure = UserCodeFailure(
         ReduceError, f"in reduce, at {where}", headline, original, location=location
     )
+    failure.name_step(step)
+    return failure
 
 
 def key_position(key: Any) -> int:

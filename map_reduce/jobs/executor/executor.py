@@ -38,9 +38,11 @@ from map_reduce.messages import (
     AdoptJob,
     Answer,
     CheckFunctions,
+    DeleteStageData,
     Done,
     Failed,
     Failure,
+    MapOutput,
     MapWork,
     Message,
     No,
@@ -53,6 +55,7 @@ from map_reduce.messages import (
     StopAttempt,
     WholeWork,
     get_split_block,
+    names,
 )
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.transport import Clock
@@ -196,6 +199,14 @@ class Executor:
         self._fetcher.forget_job(job_id)
         self._reporter.invite()
 
+    def delete_stage_data(self, message: DeleteStageData) -> Message:
+        """Delete what this node keeps of stages that no later stage needs."""
+        prefixes = names.stage_prefixes(message.job_id, message.shuffles, message.outputs)
+        self._pool.forget_outputs(prefixes)
+        self._outputs.delete(prefixes)
+        self._fetcher.forget_stages(message.job_id, message.outputs)
+        return Done()
+
     def check(self, message: CheckFunctions) -> Message:
         """Start a check of a job's functions."""
         return self._checker.start(message)
@@ -219,6 +230,8 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
+        if order.side_inputs:
+            return None
         if order.functions.ref is None:
             return LocalInput()
         functions = self._fetcher.find_functions_file(order.attempt.job_id)
@@ -239,7 +252,7 @@ class Executor:
 
     def _submit(self, order: StartAttempt, local: LocalInput) -> None:
         def ended(outcome: Outcome, output: OutputData) -> None:
-            is_small = not isinstance(outcome, ReduceOutput) or is_inline(outcome)
+            is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
             if isinstance(output, bytes) or (output is None and (is_small or self._alone)):
                 # No file and no other node is involved, so a thread would cost more than the work.
                 self._driver.finish(self._finish(order, outcome, output))

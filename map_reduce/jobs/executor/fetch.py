@@ -8,7 +8,7 @@ slow it down. The simulator of jobs has its own fetcher.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -19,6 +19,7 @@ from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import MapReduceError
 from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.shuffle import SOURCES, LostSource, ShuffleClient
+from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.jobs.steps import Steps, as_steps
 from map_reduce.messages import (
     AttemptId,
@@ -27,6 +28,7 @@ from map_reduce.messages import (
     Failure,
     ReduceWork,
     SampleWork,
+    SideInput,
     StartAttempt,
     get_split_block,
     names,
@@ -58,6 +60,9 @@ class InputFetcher(Protocol):
     def stop(self, attempt: AttemptId) -> None: ...
 
     def forget_job(self, job_id: str) -> None: ...
+
+    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
+        """Delete the side inputs that were fetched from these stages."""
 
     def close(self) -> None: ...
 
@@ -130,6 +135,12 @@ class NodeInputFetcher:
             self._jobs_with_folder.discard(job_id)
             remove(self._job_folder(job_id))
 
+    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
+        """Delete the side inputs that were fetched from these stages."""
+        for stage in stages:
+            for is_sample in (False, True):
+                self._side_input_path(job_id, stage, is_sample).unlink(missing_ok=True)
+
     def _make_folder(self, order: StartAttempt) -> Path:
         self._attempts_with_folder.add(order.attempt)
         self._jobs_with_folder.add(order.attempt.job_id)
@@ -152,6 +163,25 @@ class NodeInputFetcher:
         return as_steps(partial(self._fetch, order))
 
     def _fetch(self, order: StartAttempt) -> LocalInput:
+        side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
+        return self._fetch_work(order)._replace(side_inputs=side_inputs)
+
+    def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
+        """Join the parts of a side input in one file, which later attempts use too."""
+        path = self._side_input_path(order.attempt.job_id, side.stage, side.is_sample)
+        if path.exists():
+            return path
+        end = StageEnd.decode(self._blocks.get(side.end))
+        unfinished = self._make_folder(order) / "side"
+        with open(unfinished, "wb") as file:
+            for part in end.samples if side.is_sample else end.parts:
+                file.write(part.inline if part.ref is None else self._blocks.get(part.ref))
+        return unfinished.replace(path)  # simultaneous fetches write equal files
+
+    def _side_input_path(self, job_id: str, stage: int, is_sample: bool) -> Path:
+        return self._job_folder(job_id) / f"{'sample' if is_sample else 'output'}-of-{stage}"
+
+    def _fetch_work(self, order: StartAttempt) -> LocalInput:
         functions = self._fetch_functions(order)
         work = order.work
         if isinstance(work, ReduceWork):

@@ -1,21 +1,26 @@
 """Stores the output of an ended attempt where its readers find it.
 
 This node serves a map output itself. A large result is stored in its replica group, and a small one
-travels inline with the report.
+travels inline with the report. In a stage without a shuffle, the output of a map task is a result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 
 import msgspec
 
 from map_reduce.blocks.store import BlockStore
+from map_reduce.jobs.scheduling.stored import KEPT_INLINE_BYTES_MAX
 from map_reduce.jobs.steps import PutFile, Steps, StoreBlock
 from map_reduce.messages import (
+    AttemptId,
     BlockRef,
+    KeptOutput,
     MapOutput,
     Outcome,
+    OutputPart,
     ReduceOutput,
     ReduceWork,
     StartAttempt,
@@ -29,9 +34,12 @@ INLINE_RESULT_BYTES_MAX = 8 << 10
 ledger, which is always sent as a whole."""
 
 
-def is_inline(outcome: ReduceOutput) -> bool:
+def is_inline(outcome: MapOutput | ReduceOutput) -> bool:
     """Whether the result goes into the ledger, and not into a block that other nodes keep."""
-    return len(outcome.part.inline) <= INLINE_RESULT_BYTES_MAX
+    if isinstance(outcome, ReduceOutput):
+        return len(outcome.part.inline) <= INLINE_RESULT_BYTES_MAX
+    parts = () if outcome.kept is None else (outcome.kept.part, outcome.kept.sample)
+    return all(part is None or len(part.inline) <= KEPT_INLINE_BYTES_MAX for part in parts)
 
 
 class OutputStore:
@@ -65,35 +73,60 @@ class OutputStore:
 
     def put(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[Outcome]:
         """Store an attempt's output. Returns the outcome with the name of the stored block."""
-        if isinstance(order.work, ReduceWork) and isinstance(outcome, ReduceOutput):
+        attempt = order.attempt
+        if isinstance(outcome, ReduceOutput):
             part = outcome.part
-            if not is_inline(outcome):
-                ref = yield StoreBlock(names.result(order.attempt), part.inline)
-                part = msgspec.structs.replace(part, inline=b"", ref=ref)
-                return msgspec.structs.replace(outcome, part=part)
-        if output is None:
-            return outcome
-        if isinstance(outcome, MapOutput):
-            name = names.map_output(order.attempt)
+            if part.ref is not None and isinstance(output, Path):
+                part = yield from self._put_file(attempt, part, output)
+            elif isinstance(order.work, ReduceWork):
+                part = yield from _put_inline(names.result(attempt), part, INLINE_RESULT_BYTES_MAX)
+            return msgspec.structs.replace(outcome, part=part)
+        if isinstance(outcome, MapOutput) and outcome.kept is not None:
+            kept = yield from self._put_kept(attempt, outcome.kept, output)
+            return msgspec.structs.replace(outcome, kept=kept)
+        if isinstance(outcome, MapOutput) and output is not None:
+            name = names.map_output(attempt)
             if isinstance(output, bytes):
                 self._store.adopt_bytes(BlockRef(name, len(output), b""), output)
             else:
                 self._store.adopt_file(BlockRef(name, output.stat().st_size, b""), output)
             return msgspec.structs.replace(outcome, name=name)
-        if isinstance(output, bytes):
-            return outcome  # only a map attempt returns bytes
-        if isinstance(outcome, ReduceOutput) and outcome.part.ref is not None:
-            choices = [names.result(order.attempt, choice) for choice in range(CHOICES)]
-            name = self._choose_name(choices, outcome.part.ref.size_bytes)
-            ref = msgspec.structs.replace(outcome.part.ref, name=name)
-            yield PutFile(ref, str(output))
-            return msgspec.structs.replace(
-                outcome, part=msgspec.structs.replace(outcome.part, ref=ref)
-            )
-        output.unlink(missing_ok=True)
+        if isinstance(output, Path):
+            output.unlink(missing_ok=True)
         return outcome
+
+    def _put_kept(
+        self, attempt: AttemptId, kept: KeptOutput, output: OutputData
+    ) -> Steps[KeptOutput]:
+        part, sample = kept.part, kept.sample
+        if isinstance(output, Path):
+            part = yield from self._put_file(attempt, part, output)
+        else:
+            part = yield from _put_inline(names.result(attempt), part, KEPT_INLINE_BYTES_MAX)
+        if sample is not None:
+            sample = yield from _put_inline(names.sample(attempt), sample, KEPT_INLINE_BYTES_MAX)
+        return KeptOutput(part, sample)
+
+    def _put_file(self, attempt: AttemptId, part: OutputPart, path: Path) -> Steps[OutputPart]:
+        assert part.ref is not None
+        choices = [names.result(attempt, choice) for choice in range(CHOICES)]
+        ref = msgspec.structs.replace(part.ref, name=self._choose_name(choices, part.size_bytes))
+        yield PutFile(ref, str(path))
+        return msgspec.structs.replace(part, ref=ref)
 
     def delete_job(self, job_id: str, *, blocks: bool) -> None:
         """Delete the blocks that only a running job needs. With ``blocks``, delete all of them."""
-        for prefix in [names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id):
+        self.delete([names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id))
+
+    def delete(self, prefixes: Iterable[str]) -> None:
+        """Delete the blocks whose names begin like this."""
+        for prefix in prefixes:
             self._store.delete_prefix(prefix)
+
+
+def _put_inline(name: str, part: OutputPart, inline_bytes_max: int) -> Steps[OutputPart]:
+    """Move the bytes of a part to a block, if they are too many for the ledger."""
+    if len(part.inline) <= inline_bytes_max:
+        return part
+    ref = yield StoreBlock(name, part.inline)
+    return msgspec.structs.replace(part, inline=b"", ref=ref)

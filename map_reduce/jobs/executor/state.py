@@ -189,6 +189,7 @@ class ExecutorState:
         if refusal is not None:
             return refusal, []
         running = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
+        job_id, stage = message.job_id, message.stage
         to_report = []
         for order, end, outcome in self._kept.take(message.job_id):
             attempt = order.attempt
@@ -199,7 +200,7 @@ class ExecutorState:
                 if attempt.first
                 else _has_bit(bits, attempt.task)
             )
-            if not done and self._is_available(outcome):
+            if attempt.stage == stage and not done and self._is_available(outcome):
                 self.orders[attempt] = order
                 self.unreported[attempt] = outcome
                 if end is not None:
@@ -207,7 +208,7 @@ class ExecutorState:
                 to_report.append(order)
         lost = []
         for key in message.outputs:
-            attempt = AttemptId(message.job_id, "map", key.task, key.number, key.epoch, key.first)
+            attempt = AttemptId(job_id, "map", key.task, key.number, key.epoch, key.first, stage)
             if not self._has_output(names.map_output(attempt)):
                 lost.append(key)
         named = (*running, *(order.attempt for order in to_report))
@@ -222,7 +223,7 @@ class ExecutorState:
     def _is_available(self, outcome: Outcome) -> bool:
         """Whether the outcome's data is still available. Failures are not worth reporting twice."""
         if isinstance(outcome, MapOutput):
-            return self._has_output(outcome.name)
+            return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
     def stop_attempt(self, message: StopAttempt) -> No | None:

@@ -40,6 +40,7 @@ def collect_holdings(
             finals,
             tuple(outputs.get(node.member, ())),
             parts,
+            journal.stage,
         )
         for node in nodes
     }

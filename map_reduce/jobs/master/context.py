@@ -13,7 +13,7 @@ from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.steps import Driver, Steps, ThreadGroup, send_end_job
-from map_reduce.messages import EndJob, Order, PastJob
+from map_reduce.messages import DeleteStageData, EndJob, Order, PastJob
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import AnswerCallback
@@ -92,7 +92,7 @@ class MasterContext(msgspec.Struct, frozen=True):
         else:
             self.driver.start(crew, steps)
 
-    def broadcast(self, message: EndJob) -> None:
+    def broadcast(self, message: EndJob | DeleteStageData) -> None:
         """Send a message to every node, once. A node that misses it learns of it when it asks."""
         for node in self.nodes():
             self.driver.start(ThreadGroup.SENDERS, send_end_job(node.member, message))

@@ -31,11 +31,12 @@ from map_reduce.jobs.scheduling.stored import (
     JobState,
     MapWin,
     Shard,
+    StageEnd,
     encode_parts,
     part_bytes,
     shard_labels,
 )
-from map_reduce.jobs.steps import AcquireLock, Steps, StoreBlock
+from map_reduce.jobs.steps import AcquireLock, FetchBlock, Steps, StoreBlock
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import (
@@ -117,6 +118,7 @@ class Journal:
         self.lease_s = lease_s()  # as last written
         self.epoch = 0
         self.state = JobState()
+        self.stage = 0  # whose ledger is read and written
         self._clock = clock
         self._birth = birth
         self._me = me
@@ -146,6 +148,17 @@ class Journal:
         self.state = JobState.decode(lease.payload)
         return self.state
 
+    def read_stage_ends(self) -> Steps[list[tuple[StageEnd, BlockRef]]]:
+        """Return the ends of the stages that are done, each with its block. Raises ClusterError."""
+        ends = []
+        for ref in self.state.stages:
+            ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))  # noqa: PERF401  it yields
+        return ends
+
+    def begin_stage(self, stage: int) -> None:
+        """Use the shards of this stage from now on."""
+        self.stage, self.expects_work, self._uncreated = stage, False, []
+
     def expect_tasks(self, splits: int, partitions: int) -> None:
         """Note that the job's tasks start. All shards that it can need will be created soon."""
         self.expects_work = True
@@ -174,6 +187,9 @@ class Journal:
         for label, shard in batch.shards:
             change = write_as_owner(self.epoch, self._me, shard.encode())
             self._check((yield from self._change(label, change)))
+        if batch.stage_end is not None:
+            yield from self._write_stage_end(batch.stage_end)
+            return
         if batch.ending is None:
             yield from self._create_shards()
         if batch.cuts is None and batch.ending is None:
@@ -222,6 +238,12 @@ class Journal:
             self._check(lease)
             self._uncreated.pop()
 
+    def _write_stage_end(self, end: StageEnd) -> Steps[None]:
+        name = names.stage_end(self.job_id, self.epoch, self.stage)
+        ref: BlockRef = yield StoreBlock(name, end.encode())
+        self._uncreated = []
+        yield from self._write_state(JobState(stages=(*self.state.stages[: self.stage - 1], ref)))
+
     def _write_state(self, state: JobState) -> Steps[None]:
         def payload(stored: bytes) -> bytes:
             cancel = JobState.decode(stored).cancel
@@ -242,6 +264,8 @@ class Journal:
         return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
 
     def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
+        if label and self.stage:
+            label = f"stage/{self.stage}/{label}"
         settled: ChangeOutcome = yield ChangeRecord(self._birth.record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
         if not label:

@@ -12,6 +12,9 @@ They wait in the job's queue (``mailbox.py``).
           ▼                              │ │
         Fenced ◀── a write is refused ───┘ └──▶ the end is written: notify all nodes
 
+A pipeline has one scheduler for each stage (``scheduling/stages.py``). When the end of a stage is
+written, the master goes on with the scheduler of the next one.
+
 The node's masters share a pool of threads. One thread at a time handles a job's events, in order; a
 job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
 brings an event also handles it. So a small job needs no second thread, which would have to wait for
@@ -54,9 +57,11 @@ from map_reduce.jobs.scheduling.events import (
 )
 from map_reduce.jobs.scheduling.partitioning import check_partition_count
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.stored import JobEnd, parts_from
+from map_reduce.jobs.scheduling.stages import StageSequence
+from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd, parts_from
 from map_reduce.jobs.scheduling.task_report import describe_tasks
 from map_reduce.jobs.steps import Steps, ThreadGroup
+from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     CUT_OFF,
     Answer,
@@ -74,6 +79,7 @@ from map_reduce.messages import (
     GivenBack,
     JobLine,
     JobOver,
+    JobSpec,
     JobStatus,
     Message,
     NoJob,
@@ -161,6 +167,9 @@ class JobMaster:
         self._submitted_at_s = 0.0  # 0.0: unknown
         self._journal: Journal | None = None
         self._scheduler: JobScheduler | None = None
+        self._stages: StageSequence | None = None  # set before the scheduler
+        self._stage_end: StageEnd | None = None  # decided, but perhaps not written yet
+        self._job_end: JobEnd | None = None  # the same
         self._started_s = context.clock.now_s()
         self._writing = False
         self._pending_batch: Commit | None = None
@@ -276,14 +285,19 @@ class JobMaster:
     def _figures(self) -> Figures:
         if self._ending is not None:
             return self._ending.figures
-        return Figures() if self._scheduler is None else self._scheduler.figures()
+        if self._scheduler is None or self._stages is None:
+            return Figures()
+        return self._stages.figures(self._scheduler.figures())
 
     def _progress(self) -> Progress:
         if self._ending is not None:
             return self._ending.progress
-        if self._scheduler is None:
+        if self._stages is None:
             return Progress("waiting", elapsed_s=self._elapsed_s(self._seen_epoch > 0))
-        return self._scheduler.progress(self._context.clock.now_s())
+        if self._scheduler is None:
+            elapsed_s = max(0.0, self._elapsed_s(self._seen_epoch > 0) - self._stages.elapsed_s)
+            return self._stages.progress(Progress("waiting", elapsed_s=elapsed_s))
+        return self._stages.progress(self._scheduler.progress(self._context.clock.now_s()))
 
     def _elapsed_s(self, is_takeover: bool) -> float:
         """How long earlier masters have had the job, by the clocks of two machines."""
@@ -368,6 +382,7 @@ class JobMaster:
         journal = Journal(context.clock, birth, me, lambda: context.leases.lease_s)
         with self._lock:
             self._name, self._journal = spec.name, journal
+            self._stages = stages = StageSequence(spec)
             self._submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
         if not (yield from self._with_retries(partial(journal.claim, self._seen_epoch))):
@@ -378,6 +393,14 @@ class JobMaster:
         if spec.job_id != self.job_id:
             yield from self._fail(f"its specification belongs to job {spec.job_id[:80]!r}")
             return False
+        ends = yield from self._with_retries(journal.read_stage_ends)
+        if ends is None:
+            return False
+        with self._lock:
+            for end, ref in ends:
+                stages.advance(end, ref)
+            spec, stage = stages.begin()
+        journal.begin_stage(stage.number)
         try:
             check_partition_count(len(spec.splits), spec.partitions)
         except ProtocolError as error:
@@ -393,28 +416,59 @@ class JobMaster:
             if written is None:
                 return False
             first = yield from collect_holdings(context, journal, written)
-        scheduler = context.scheduler(
-            spec,
-            epoch=journal.epoch,
-            attempts_max=context.attempts_max,
-            node_silence_s_max=context.node_silence_s_max,
-            now_s=context.clock.now_s(),
-            elapsed_s=self._elapsed_s(journal.epoch > 1),
-            timeout_s=context.task_timeout_s,
-            backups=context.backups,
-            near=me if context.has_free_slot() else None,
-        )
+        elapsed_s = max(0.0, self._elapsed_s(journal.epoch > 1) - stages.elapsed_s)
+        scheduler = self._create_scheduler(spec, stage, elapsed_s)
         with self._lock:
             self._scheduler = scheduler
         self._orders = Orders(
             context.orders, me.address, spec, journal.epoch, context.task_timeout_s, self.put
         )
-        self._handle(first)
-        if self._cancel:  # give out no task of a job that will be cancelled
-            self._handle(Cancel(self._cancel))
+        self._start_stage(first)
         self._orders.flush()
         context.changes.note(self.job_id)  # last, since clients wake up and want the processor
         return self.ended_s is None
+
+    def _create_scheduler(self, spec: JobSpec, stage: StageTasks, elapsed_s: float) -> JobScheduler:
+        context, previous = self._context, self._scheduler
+        assert self._journal is not None
+        return context.scheduler(
+            spec,
+            epoch=self._journal.epoch,
+            attempts_max=context.attempts_max,
+            node_silence_s_max=context.node_silence_s_max,
+            now_s=context.clock.now_s(),
+            elapsed_s=elapsed_s,
+            timeout_s=context.task_timeout_s,
+            backups=context.backups,
+            near=context.me.member if context.has_free_slot() else None,
+            stage=stage,
+            timeline=None if previous is None else previous.timeline,
+        )
+
+    def _start_stage(self, first: Event) -> None:
+        """Hand a new scheduler its first event."""
+        self._delete_obsolete_data()
+        self._handle(first)
+        if self._cancel:  # give out no task of a job that will be cancelled
+            self._handle(Cancel(self._cancel))
+
+    def _advance_stage(self, end: StageEnd) -> None:
+        """Go on to the next stage, after the end of the current one was written."""
+        stages, journal = self._stages, self._journal
+        assert stages is not None
+        assert journal is not None
+        with self._lock:
+            stages.advance(end, journal.state.stages[-1])
+            spec, stage = stages.begin()
+            journal.begin_stage(stage.number)
+            self._scheduler, self._stage_end = self._create_scheduler(spec, stage, 0.0), None
+        self._start_stage(NodesKnown(self._context.nodes()))
+
+    def _delete_obsolete_data(self) -> None:
+        if self._stages is not None and (
+            message := self._stages.obsolete_data(has_ended=self._ending is not None)
+        ):
+            self._context.broadcast(message)
 
     def _fail(self, problem: str) -> Steps[None]:
         """End the job for a reason that the scheduler does not know."""
@@ -437,6 +491,7 @@ class JobMaster:
     def _end(self) -> None:
         self.ended_s = self._context.clock.now_s()
         self._context.changes.note(self.job_id)
+        self._delete_obsolete_data()
         past = self._add_to_history()
         with self._lock:
             self._end_notice = EndJob(self.job_id, blocks=False, past=past)
@@ -505,6 +560,8 @@ class JobMaster:
         if isinstance(event, Tick):
             event = Cancel(self._cancel) if self._cancel else event
             self._schedule_write()
+        if isinstance(event, Cancel):  # between two stages, no scheduler would keep it
+            self._cancel = event.reason
         if isinstance(event, _Shutdown):
             return False
         if isinstance(event, _Superseded):
@@ -524,7 +581,7 @@ class JobMaster:
             effects = scheduler.handle(event, self._context.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
-                    self._ending = effect.ending
+                    self._ending = self._job_end
         if log.shows("DEBUG"):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
@@ -534,15 +591,28 @@ class JobMaster:
     def _execute(self, effect: SchedulerEffect) -> None:
         assert self._orders is not None
         if isinstance(effect, Start):
-            self._orders.start(effect)
+            assert self._scheduler is not None
+            self._orders.start(effect, self._scheduler.ledger.stage.side_inputs)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
         elif isinstance(effect, Commit):
             with self._lock:
-                self._pending_batch = effect
+                self._pending_batch = self._decide_end(effect)
             self._schedule_write()
+        elif self._stage_end is not None:
+            self._advance_stage(self._stage_end)
         else:
             self._end()
+
+    def _decide_end(self, batch: Commit) -> Commit:
+        """Return the batch to write: the end of a scheduler is that of a stage, or of the job."""
+        if batch.ending is None:
+            return batch
+        assert self._stages is not None
+        assert self._scheduler is not None
+        self._stage_end = self._stages.stage_end(batch.ending, self._scheduler.ledger)
+        self._job_end = None if self._stage_end else self._stages.job_end(batch.ending)
+        return msgspec.structs.replace(batch, ending=self._job_end, stage_end=self._stage_end)
 
     def _schedule_write(self) -> None:
         """Renew the lease if that is due; otherwise write the waiting batch.
@@ -564,7 +634,8 @@ class JobMaster:
     def _write(self, journal: Journal, batch: Commit | None) -> Steps[None]:
         try:
             if batch is None:
-                self._cancel = (yield from journal.renew()).cancel
+                cancel = (yield from journal.renew()).cancel
+                self._cancel = cancel or self._cancel
             else:
                 yield from journal.write(batch)
         except Fenced as fenced:

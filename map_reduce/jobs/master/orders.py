@@ -17,6 +17,7 @@ from map_reduce.messages import (
     JobSpec,
     No,
     Queued,
+    SideInput,
     StartAttempt,
     StopAttempt,
 )
@@ -52,7 +53,7 @@ class Orders:
         self._timeout_s = spec.rules.timeout_s or timeout_s
         self._on_event = on_event
 
-    def start(self, effect: Start) -> None:
+    def start(self, effect: Start, side_inputs: tuple[SideInput, ...] = ()) -> None:
         """Send an order to start an attempt with the next :meth:`flush`."""
         spec = self._spec
         order = StartAttempt(
@@ -67,6 +68,7 @@ class Orders:
             memory_mb_max=spec.rules.memory_mb_max,
             priority=spec.rules.priority,
             profile=spec.rules.profile,
+            side_inputs=side_inputs,
         )
         answered = partial(self._on_start_answer, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, answered)

@@ -168,6 +168,7 @@ def map_wins(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
             ledger.tally.whole(task.phase, task.place, task.output.tally),
             first=task.first,
             last=task.last,
+            kept=task.output.kept,
         )
         for task in tasks
         if task.winner is not None and task.output is not None

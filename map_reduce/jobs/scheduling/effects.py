@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from map_reduce.jobs.scheduling.stored import JobEnd, Shard
+from map_reduce.jobs.scheduling.stored import JobEnd, Shard, StageEnd
 from map_reduce.messages import AttemptId, Skipping, Work
 from map_reduce.messages.identifiers import Member
 
@@ -38,7 +38,7 @@ class Commit(msgspec.Struct, frozen=True):
 
     Each shard replaces the one that the ledger had under its label. ``cuts`` and ``ending`` go to
     the job's own record if they are not None. ``map_tasks`` are the map tasks that are new in the
-    shards.
+    shards. The master replaces an ``ending`` by a ``stage_end`` if more stages follow.
     """
 
     number: int
@@ -46,6 +46,7 @@ class Commit(msgspec.Struct, frozen=True):
     cuts: tuple[int, ...] | None
     ending: JobEnd | None
     map_tasks: tuple[int, ...]
+    stage_end: StageEnd | None = None
 
 
 class Finish(msgspec.Struct, frozen=True):

@@ -7,6 +7,7 @@ questions cheap. A copy in the ring (``commits.py``) lets another master continu
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
@@ -19,10 +20,12 @@ from map_reduce.jobs.scheduling.partitioning import (
     reduce_tasks_max,
 )
 from map_reduce.jobs.scheduling.states import TaskState, TaskStep
-from map_reduce.jobs.scheduling.stored import SHARD_BYTES_MAX, WIN_BYTES, maps_per_shard
+from map_reduce.jobs.scheduling.stored import KEPT_BYTES, SHARD_BYTES_MAX, WIN_BYTES, maps_per_shard
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
+    NO_STAGE,
     FinalTask,
+    StageTasks,
     MapTask,
     ReduceTask,
     StoredOutput,
@@ -33,6 +36,7 @@ from map_reduce.messages import (
     AttemptId,
     Counts,
     JobSpec,
+    KeptOutput,
     MapOutput,
     MapWork,
     Outcome,
@@ -56,7 +60,8 @@ SIZE_BYTES = 4
 class Ledger:
     """The state of one job's tasks. Empty until :meth:`cut`. Attributes are for reading."""
 
-    def __init__(self) -> None:
+    def __init__(self, stage: StageTasks = NO_STAGE) -> None:
+        self.stage = stage
         self.partitions = 0
         self.bounds = b""  # the key ranges that are the partitions, for workers
         self.maps: list[MapTask] = []  # the first task of each split; see map_tasks()
@@ -69,7 +74,7 @@ class Ledger:
         self.replaced = 0  # reduce tasks that have no partitions any more
         self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges
         self.partition_bytes: list[int] = []  # in all map outputs that count
-        self.tally = JobTally()  # of all attempts that count
+        self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
         self._splits: tuple[Split, ...] = ()
@@ -107,13 +112,15 @@ class Ledger:
     @property
     def is_single(self) -> bool:
         """Whether one map task has the whole input, and also reduces."""
-        return self.maps_total == 1 and not (self.reduces_per_slot or self.reduce_planned)
+        must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
+        return self.maps_total == 1 and not must_shuffle
 
     def room_for_parts(self, task: MapTask) -> int:
         """How many more tasks a map task's input records can be divided into. The sizes of all
         their partitions must fit in memory, and their wins in one shard of the ring's ledger."""
         counters = sum(10 + len(name) for name in self.tally.counters)
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters
+        win_bytes += KEPT_BYTES if self.stage.is_map_only else 0
         of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
         of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
         return max(0, min(of_shard - maps_per_shard(self.partitions), of_memory))
@@ -205,7 +212,8 @@ class Ledger:
         if self.is_single:
             return WholeWork(split, patience_s, self.partitions)
         part = task.first, task.last
-        return MapWork(split, self.partitions, self.bounds, *part, patience_s, task.settled)
+        input_ = bisect_right(self.stage.input_ends, task.index)
+        return MapWork(split, self.partitions, self.bounds, *part, patience_s, task.settled, input_)
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:
         for task in self.map_tasks():
@@ -222,6 +230,8 @@ class Ledger:
     def fits(self, task: Task, outcome: Outcome) -> bool:
         """Whether an attempt at the task can have this outcome."""
         if isinstance(task, MapTask) and isinstance(outcome, MapOutput):
+            if (outcome.kept is not None) != self.stage.is_map_only:
+                return False
             return len(outcome.sizes) == self.partitions and min(outcome.sizes) >= 0
         may_reduce = self.is_single or not isinstance(task, MapTask)
         return may_reduce and isinstance(outcome, ReduceOutput)
@@ -239,7 +249,9 @@ class Ledger:
         task.winner = winner
         tally = self.tally.add(task.phase, task.place, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
-            task.output = StoredOutput(node, output.name, output.sizes, output.counts, tally)
+            task.output = StoredOutput(
+                node, output.name, output.sizes, output.counts, tally, output.kept
+            )
             task.settled = True
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1
@@ -294,6 +306,8 @@ class Ledger:
 
     def task_of(self, attempt: AttemptId) -> Task | None:
         """The task of this attempt, or None if there is none."""
+        if attempt.stage != self.stage.number:
+            return None
         return self.task_at(attempt.phase, attempt.task, attempt.first)
 
     def task_at(self, phase: str, index: int, first: int = 0) -> Task | None:
@@ -311,8 +325,18 @@ class Ledger:
         return task is not None and task.winner == attempt
 
     def parts(self) -> tuple[OutputPart, ...]:
+        """The parts of the result, in order."""
+        if self.stage.is_map_only:
+            return tuple(kept.part for kept in self._kept())
         tasks = self.finals[self.replaced :]
         return tuple(task.part for task in tasks if task.part is not None)
+
+    def samples(self) -> tuple[OutputPart, ...]:
+        """The samples of the keys in these parts, if the map tasks have taken any."""
+        return tuple(kept.sample for kept in self._kept() if kept.sample is not None)
+
+    def _kept(self) -> list[KeptOutput]:
+        return [task.output.kept for task in self.map_tasks() if task.output and task.output.kept]
 
 
 def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:

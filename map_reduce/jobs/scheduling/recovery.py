@@ -32,21 +32,21 @@ def restore(
     ledger: Ledger, nodes: NodeTable, progress: ProgressCounter, spec: JobSpec, event: TakenOver
 ) -> None:
     """Fill an empty ledger. ``nodes`` are those that the event lists."""
-    written = event.written
+    written, stage = event.written, ledger.stage.number
     ledger.cut(spec)
     for win in written.maps:
         task = ledger.part_of(win.task, win.first, win.last)
         if task is None:
             continue  # it overlaps another win, which must not happen; a new run is right
         task.step(TaskStep.STARTED)
-        output = MapOutput(win.name, win.sizes, win.counts, win.tally)
-        ledger.commit(task, win.attempt(spec.job_id), win.node, output)
+        output = MapOutput(win.name, win.sizes, win.counts, win.tally, kept=win.kept)
+        ledger.commit(task, win.attempt(spec.job_id, stage), win.node, output)
     if written.cuts is not None:
         ledger.cut_reduce(written.cuts)
     for won in written.finals:
         final = ledger.finals[won.task]
         final.step(TaskStep.STARTED)
-        attempt = AttemptId(spec.job_id, final.phase, won.task, won.number, won.epoch)
+        attempt = AttemptId(spec.job_id, final.phase, won.task, won.number, won.epoch, 0, stage)
         ledger.commit(final, attempt, won.node, ReduceOutput(won.part, won.counts, won.tally))
     for history in written.failure_histories:
         known = ledger.task_at(history.phase, history.task, history.first)
@@ -80,7 +80,7 @@ def adopt(
     """Put the nodes' running attempts in flight. Yields those that are no longer needed."""
     for id_, end, member in sorted(_running_attempts(event), key=_length):
         node = nodes.get(member)
-        if id_.phase == MapTask.phase:
+        if id_.phase == MapTask.phase and id_.stage == ledger.stage.number:
             task: Task | None = ledger.part_of(id_.task, id_.first, end)
         else:
             task = ledger.task_of(id_)

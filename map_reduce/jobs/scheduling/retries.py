@@ -135,6 +135,7 @@ class RetryPolicy:
         """The job's failure if its user code has counted or left out more than allowed, else None.
 
         A limit that is a share is checked only when all records are mapped, or all keys reduced.
+        It holds for each stage of a pipeline.
         """
         rules, ledger = self._rules, self._ledger
         tally = ledger.tally
@@ -146,9 +147,11 @@ class RetryPolicy:
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
         if rules.skips_max >= 0:
             return self._too_many([]) if tally.skipped > rules.skips_max else None
+        records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
+        keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         for whole, skipped, total, what in (
-            (mapped, tally.records_skipped, ledger.records, "records"),
-            (reduced, tally.keys_skipped, ledger.keys + tally.keys_skipped, "keys"),
+            (mapped, records_skipped, ledger.records, "records"),
+            (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
             if whole and skipped > rules.skips_share_max * total:
                 part = f"{skipped} of {total} {what} ({100 * skipped / total:.3g} %)"

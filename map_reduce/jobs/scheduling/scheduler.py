@@ -15,7 +15,8 @@ waits, reads no clock, and sees ids, sizes and times but no user data. The job's
 The rules:
 
 1.  **Cut.** A job has one map task for each split. Its reduce tasks are made when all map output is
-    measured (``partitioning.py``). A job's only map task also reduces.
+    measured (``partitioning.py``). A job's only map task also reduces. In a stage without a
+    shuffle, the map tasks store the parts of the result themselves, and nothing is reduced.
 2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
     last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
     queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
@@ -105,11 +106,13 @@ from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.jobs.scheduling.task_queue import TaskQueue, assign_tasks
 from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.jobs.scheduling.tasks import (
+    NO_STAGE,
     Attempt,
     FinalTask,
     MapTask,
     NodeState,
     ReduceTask,
+    StageTasks,
     Task,
     still_pending,
 )
@@ -158,6 +161,8 @@ class JobScheduler:
             name, if there are several tasks: naming them takes time. More tasks are given out when
             the nodes answer.
         near: the node that gets the first task; None: different ones for different jobs.
+        stage: which stage of a pipeline the specification describes (``stages.py``).
+        timeline: that of the job's previous stage, to be continued.
     """
 
     def __init__(
@@ -176,6 +181,8 @@ class JobScheduler:
         unlisted_s_max: float = TASK_UNLISTED_S,
         sources_per_event_max: int = 1 << 17,
         near: Member | None = None,
+        stage: StageTasks = NO_STAGE,
+        timeline: TimelineRecorder | None = None,
     ) -> None:
         self.spec = spec
         self.epoch = epoch
@@ -187,7 +194,7 @@ class JobScheduler:
         self.sources_per_event_max = sources_per_event_max
 
         self.phase = JobPhase.WAITING
-        self.ledger = Ledger()
+        self.ledger = Ledger(stage)
         self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
         self.retry_policy = RetryPolicy(spec.rules, attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
@@ -195,7 +202,8 @@ class JobScheduler:
         self.commits = CommitBatcher()
         self.task_sizer = TaskSizer()
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
-        self.timeline = TimelineRecorder(now_s)
+        self.timeline = timeline or TimelineRecorder(now_s)
+        self.timeline.begin_stage()
 
         on = backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, on)
@@ -400,7 +408,8 @@ class JobScheduler:
         number = task.attempts_begun
         task.attempts_begun += 1
         index, first = task.place
-        id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first)
+        stage = self.ledger.stage.number
+        id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
         work = self.ledger.work(task, self._patience_s(task))
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
@@ -410,6 +419,8 @@ class JobScheduler:
     def _patience_s(self, task: Task) -> float:
         """How slow input records can be before an attempt gives some back: rule 3."""
         if not isinstance(task, MapTask) or task.settled or task.attempts:
+            return math.inf
+        if not self.ledger.stage.records_at_a_time:
             return math.inf
         if self.ledger.is_divided and not self.ledger.room_for_parts(task):
             return math.inf
@@ -424,6 +435,7 @@ class JobScheduler:
         if records >= length or not (room := self.ledger.room_for_parts(task)):
             return
         records = max(records, length * waiting // room)
+        records += -records % self.ledger.stage.records_at_a_time
         if records < length:
             at = task.first + records
             self.map_queue.add(self.ledger.part(task, at, task.bytes_before(at)))

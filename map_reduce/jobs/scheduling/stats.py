@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.placement import NodeTable
-from map_reduce.jobs.scheduling.tasks import FinalTask, ReduceTask, Task
+from map_reduce.jobs.scheduling.tasks import ReduceTask, Task
 from map_reduce.messages import (
     Counts,
     Figures,
@@ -28,9 +28,7 @@ class InputFigures(NamedTuple):
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
         refs = [ref for split in spec.splits if (ref := get_split_block(split)) is not None]
-        refs = [
-            ref for ref in refs if names.job_of(ref.name) == spec.job_id
-        ]  # not those of other jobs
+        refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]  # not of other jobs
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
         return cls(spread(map(get_split_bytes, spec.splits)), stored_bytes)
@@ -54,7 +52,7 @@ def compute_figures(
         input_bytes=sum(count.bytes_in for count in reading),
         shuffled_bytes=sum(ledger.partition_bytes),
         spilled_bytes=sum(count.spilled_bytes for count in counts),
-        stored_bytes=input_figures.stored_bytes + _result_bytes(done),
+        stored_bytes=input_figures.stored_bytes + _result_bytes(ledger),
         nodes=len(nodes),
         slots=nodes.slots_total,
         attempts=sum(task.attempts_begun for task in tasks),
@@ -80,6 +78,5 @@ def _wall(counts: Iterable[Counts]) -> Spread:
     return spread(count.wall_s for count in counts)
 
 
-def _result_bytes(done: Iterable[FinalTask]) -> int:
-    parts = (task.part for task in done if task.part is not None)
-    return sum(part.ref.size_bytes for part in parts if part.ref is not None)
+def _result_bytes(ledger: Ledger) -> int:
+    return sum(part.ref.size_bytes for part in ledger.parts() if part.ref is not None)

@@ -6,7 +6,8 @@ because each change writes a whole shard. The number follows from the specificat
 reader of the ledger knows where to look.
 
 Until the job ends, its own record contains only what must not be decided twice: how the partitions
-were cut into reduce tasks. At the end it contains the outcome, and the shards are no longer needed.
+were cut into reduce tasks, and the ends of a pipeline's earlier stages. Each stage has its own
+shards. At the end the record contains the outcome, and the shards are no longer needed.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ from map_reduce.messages import (
     Counts,
     Failure,
     Figures,
+    KeptOutput,
     OutputPart,
     Progress,
+    StageProgress,
     Suspect,
     Tally,
     Timeline,
@@ -44,6 +47,12 @@ SHARD_BYTES_MAX = 2 << 20
 
 WIN_BYTES = 200
 """The size of a win without its sizes and counters, with some reserve."""
+
+KEPT_INLINE_BYTES_MAX = 1 << 10
+"""A map task's larger parts and samples are stored as blocks, and not in its win."""
+
+KEPT_BYTES = 2 * (KEPT_INLINE_BYTES_MAX + 50)
+"""What these add to a win at most."""
 
 FAILURE_HISTORIES_BYTES_MAX = 32 << 10
 """The limit for the strings in a shard's failure histories."""
@@ -75,9 +84,10 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
     unused: bool = False  # version 0.1 wrote a field here
     first: int = 0
     last: int | None = None
+    kept: KeptOutput | None = None
 
-    def attempt(self, job_id: str) -> AttemptId:
-        return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first)
+    def attempt(self, job_id: str, stage: int = 0) -> AttemptId:
+        return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first, stage)
 
 
 class FinalWin(msgspec.Struct, frozen=True, array_like=True):
@@ -170,16 +180,40 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
         return self.failure is None and not in_blocks
 
 
+class StageEnd(msgspec.Struct, frozen=True, array_like=True):
+    """The output of a stage that is not its job's last, as it is stored in a block.
+
+    ``summary`` is about this stage; the fields after it include all earlier stages.
+    """
+
+    parts: tuple[OutputPart, ...]
+    samples: tuple[OutputPart, ...]
+    summary: StageProgress
+    progress: Progress
+    tally: Tally
+    figures: Figures
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> StageEnd:
+        """Decode the end of a stage. Raises ProtocolError if it is damaged."""
+        return _decoded(data, cls)
+
+
 class JobState(msgspec.Struct, frozen=True, array_like=True):
     """The job's own record.
 
     ``cuts`` are the ends of the reduce tasks' ranges of partitions, or None until they are cut.
-    ``cancel`` is the reason why a client wants the job to end, or "".
+    ``cancel`` is the reason why a client wants the job to end, or "". ``stages`` are the blocks
+    with the ends of the stages that are done; ``cuts`` belong to the next one.
     """
 
     cuts: tuple[int, ...] | None = None
     ending: JobEnd | None = None
     cancel: str = ""
+    stages: tuple[BlockRef, ...] = ()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -21,6 +21,8 @@ TaskPosition = tuple[int, int]
 """A task within its phase. For a map task: its split and its first input record there."""
 
 
+NO_TALLY = Tally()
+
 STACKS_KEPT_MAX = 5000
 """Limits the profile of a job, and so its master's memory."""
 
@@ -30,9 +32,12 @@ class JobTally:
 
     Keeps the left-out input records that arrive first, and shows them in task order. The profile is
     summed over all attempts that were reported to this master, whether they count or not.
+
+    Args:
+        earlier: the tally of the job's earlier stages, which the sums include.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, earlier: Tally = NO_TALLY) -> None:
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -41,6 +46,7 @@ class JobTally:
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
+        self.add("", (0, 0), earlier)  # this phase comes before all others
 
     @property
     def skipped(self) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Collection, Iterable, Mapping
 from itertools import accumulate, islice, pairwise
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
@@ -23,7 +23,16 @@ from map_reduce.jobs.scheduling.states import (
     next_state,
 )
 from map_reduce.jobs.scheduling.stored import Ending
-from map_reduce.messages import AttemptId, Counts, OutputPart, Source, Suspect, Tally
+from map_reduce.messages import (
+    AttemptId,
+    Counts,
+    KeptOutput,
+    OutputPart,
+    SideInput,
+    Source,
+    Suspect,
+    Tally,
+)
 from map_reduce.messages.identifiers import Member
 
 SLOW_LAG = 2.0
@@ -32,6 +41,25 @@ SLOW_LAG = 2.0
 REST_S_MIN = 0.25
 
 REST_S_MAX = 5.0
+
+
+class StageTasks(NamedTuple):
+    """What a scheduler has to know of its stage, besides the splits in its specification.
+
+    Attributes:
+        input_ends: for each input of the stage, the index after its last split.
+        earlier: the tally of all earlier stages.
+    """
+
+    number: int = 0
+    is_map_only: bool = False
+    records_at_a_time: int = 1
+    input_ends: tuple[int, ...] = ()
+    side_inputs: tuple[SideInput, ...] = ()
+    earlier: Tally = Tally()
+
+
+NO_STAGE = StageTasks()
 
 
 class Attempt(msgspec.Struct, eq=False):
@@ -187,11 +215,18 @@ def still_pending(tasks: Iterable[Task]) -> list[Task]:
 class StoredOutput:
     """Where a map task's output is, and where each partition begins in it."""
 
-    __slots__ = ("counts", "name", "node", "offsets", "tally")
+    __slots__ = ("counts", "kept", "name", "node", "offsets", "tally")
 
     def __init__(
-        self, node: Member, name: str, sizes: Iterable[int], counts: Counts, tally: Tally
+        self,
+        node: Member,
+        name: str,
+        sizes: Iterable[int],
+        counts: Counts,
+        tally: Tally,
+        kept: KeptOutput | None = None,
     ) -> None:
+        self.kept = kept  # in the ring, so it is never lost
         self.node = node
         self.name = name
         self.counts = counts

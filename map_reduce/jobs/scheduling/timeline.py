@@ -81,6 +81,7 @@ class TimelineRecorder:
         self._lanes: dict[tuple[Address, int], list[_OpenSpan]] = {}
         self._spans = 0
         self._marks: list[PaceMark] = []
+        self._earlier = PaceMark(0, 0, 0, 0, 0)
         self._hidden = 0
 
     def ended(self, attempt: Attempt, kind: str, now_s: float) -> None:
@@ -108,11 +109,17 @@ class TimelineRecorder:
     ) -> None:
         """Add a mark of the job's progress. Due at ``next_mark_s``."""
         at_ms = _ms(now_s - self.began_s)
-        self._marks.append(PaceMark(at_ms, records, input_bytes, tasks, busy, memory_bytes))
+        earlier = self._earlier
+        done = earlier.records + records, earlier.input_bytes + input_bytes, earlier.tasks + tasks
+        self._marks.append(PaceMark(at_ms, *done, busy, memory_bytes))
         if len(self._marks) >= self._marks_max:
             del self._marks[1:-1:2]
             self._mark_s *= 2
         self.next_mark_s = now_s + self._mark_s
+
+    def begin_stage(self) -> None:
+        """Count the progress of later marks on top of that of the last one."""
+        self._earlier = self._marks[-1] if self._marks else self._earlier
 
     def _lane(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
         key = (node.member.address, slot)

@@ -7,7 +7,7 @@ sending of batches are simulated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -82,6 +82,8 @@ class SimulatedFetcher:
     def stop(self, attempt: AttemptId) -> None: ...
 
     def forget_job(self, job_id: str) -> None: ...
+
+    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None: ...
 
     def close(self) -> None: ...
 

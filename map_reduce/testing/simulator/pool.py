@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 import msgspec
 
@@ -56,6 +57,9 @@ class SimulatedPool:
             del self._running[attempt]
         self._fill_slots()
 
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Do nothing: the node keeps the outputs."""
+
     def running(self) -> tuple[Running, ...]:
         return tuple(Running(attempt, 0, 0) for attempt in self._running)
 
@@ -81,7 +85,8 @@ class SimulatedPool:
         outcome = self._cluster.work.outcome(order, self._node.number)
         output: OutputData = None
         if isinstance(outcome, MapOutput):
-            outcome, output = msgspec.structs.replace(outcome, rest=rest), b""
+            outcome = msgspec.structs.replace(outcome, rest=rest)
+            output = b"" if outcome.kept is None else None
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
         if self._running.get(run.attempt) is run:  # otherwise it was stopped
             del self._running[run.attempt]

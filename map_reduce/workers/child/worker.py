@@ -211,7 +211,8 @@ class WorkerProcess:
         self._output.warn_of_overwriting()
         written = self._output.position()
         try:
-            small_output = bytes(small) if isinstance(outcome, MapOutput) and path is None else None
+            is_shuffled = isinstance(outcome, MapOutput) and outcome.kept is None
+            small_output = bytes(small) if is_shuffled and path is None else None
             ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
             self._connection.send(ended)
         except ProtocolError as error:

@@ -161,6 +161,7 @@ class OutputReader:
             text=text,
             is_output=stream.is_output,
             raw=b"" if raw == f"{text}\n".encode() else raw,
+            stage=0 if self._loading else attempt.stage,
         )
 
 

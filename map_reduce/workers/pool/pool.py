@@ -129,6 +129,9 @@ class ProcessWorkerPool:
         elif not self._assign_slot(group, task):
             group.queue.put_back(task)
 
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Do nothing: the node keeps the outputs."""
+
     def expect(self) -> None:
         """Start the missing processes: there will be work for every slot soon."""
         with self._lock:

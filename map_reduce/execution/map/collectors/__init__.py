@@ -9,6 +9,7 @@ module              holds            for
 ``general.py``      lists by key     every job; the only one without the compiled part
 ``sums.py``         an int by key    jobs that add up ints
 ``ungrouped.py``    pairs            other jobs without a combiner
+``part.py``         one batch        stages of a pipeline that shuffle nothing
 =================== ================ =========================================================
 """
 

@@ -1,0 +1,68 @@
+"""The collector of a task whose pairs are not shuffled, but are a part of its stage's output."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from map_reduce.execution.map.collectors.contract import (
+    AddList,
+    Collector,
+    EncodedSegments,
+    refuse_iterator,
+    refuse_list,
+)
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.util.native import compiled
+
+
+class PartCollector:
+    """Hands pairs to a writer, in their order, after each batch of records.
+
+    Args:
+        limit: how many pairs are needed at most; None: all.
+        on_full: called when there are that many.
+    """
+
+    def __init__(
+        self, writer: ResultWriter, limit: int | None, on_full: Callable[[], None]
+    ) -> None:
+        self.add: AddList = refuse_list
+        self._add_from: Callable[[Iterator[Any]], int | tuple[Any, ...]] = refuse_iterator
+        self._writer = writer
+        self._missing = limit
+        self._on_full = on_full
+        if limit is not None:
+            self._add_from = self._add_missing
+        elif compiled is not None:
+            self.add = partial(compiled.part_pairs, writer.keys, writer.values)
+            self._add_from = partial(compiled.part_from, writer.keys, writer.values)
+
+    def add_from(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
+        return self._add_from(pairs)
+
+    def _add_missing(self, pairs: Iterator[Any]) -> int:
+        """Take pairs one by one, so that no record is mapped after the last one that is needed."""
+        added = 0
+        while self._missing and (pair := next(pairs, None)) is not None:
+            self.add_pair(*pair)
+            added, self._missing = added + 1, self._missing - 1
+        if not self._missing:
+            self._on_full()
+        return added
+
+    def add_pair(self, key: Any, value: Any) -> Collector:
+        self._writer.keys.append(key)
+        self._writer.values.append(value)
+        return self
+
+    def optimize(self, new_pairs: int) -> Collector:
+        self._writer.flush()
+        return self
+
+    def spill(self) -> Collector:
+        return self
+
+    def finish(self) -> EncodedSegments:
+        return iter(())

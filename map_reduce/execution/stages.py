@@ -1,0 +1,74 @@
+"""Defines how the attempts of a pipeline get their functions.
+
+A pipeline is one job, but each input of each stage has functions of its own. So what its workers
+load is a :class:`StagedFunctions`, and each attempt asks that for those of its task. From then on
+the attempt runs like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.errors import ProtocolError
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.progress import ProgressTracker, RecordPlace
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import is_keyed
+from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
+
+
+class StageTask(NamedTuple):
+    """A task of a stage, as far as its functions have to know it.
+
+    Attributes:
+        input: the input of the stage that it maps; None if it reduces.
+        is_keyed: whether its records have keys of their own, as those of a mapping do.
+        outputs, samples: the files with its side inputs, by the stage that has made them.
+        locate: returns the place of the record that is being mapped.
+    """
+
+    stage: int
+    input: int | None
+    is_keyed: bool
+    partitions: int
+    outputs: Mapping[int, Path]
+    samples: Mapping[int, Path]
+    locate: Callable[[], RecordPlace]
+
+
+class StagedFunctions:
+    """The functions of all stages of a job."""
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        """Return the functions of an attempt. Raises UserCodeFailure or MapReduceError."""
+        raise NotImplementedError
+
+    def __call__(self, step: int, arguments: tuple[Any, ...]) -> Any:
+        """Call the user's function of a step, to replay a call that has failed."""
+        raise NotImplementedError
+
+
+def select_functions(
+    functions: LoadedFunctions, order: StartAttempt, local: LocalInput, tracker: ProgressTracker
+) -> LoadedFunctions:
+    """Return the functions for an attempt: those of its job, or those of its task in a pipeline."""
+    work = order.work
+    if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
+        return functions
+    if not order.attempt.stage:
+        raise ProtocolError(
+            f"the node {order.master} runs a version that has no pipelines; upgrade all nodes"
+        )
+    sides = list(zip(order.side_inputs, local.side_inputs, strict=True))
+    task = StageTask(
+        order.attempt.stage,
+        input=work.input if isinstance(work, MapWork) else None,
+        is_keyed=isinstance(work, MapWork) and is_keyed(work.split),
+        partitions=getattr(work, "partitions", 1),
+        outputs={side.stage: path for side, path in sides if not side.is_sample},
+        samples={side.stage: path for side, path in sides if side.is_sample},
+        locate=lambda: tracker.locate(),
+    )
+    return functions.map.for_task(task)

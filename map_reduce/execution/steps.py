@@ -1,0 +1,34 @@
+"""Names the step of a pipeline in which an error has happened.
+
+Several steps run inside one map or reduce function. Each wraps what it raises in a
+:class:`StepFailure`, which the loops unwrap: users only see their own exception.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+
+class StepLabel(NamedTuple):
+    """Identifies a function of a pipeline.
+
+    Attributes:
+        number: by which the function is found for a replay.
+        text: such as "step 2, filter(is_paid) at job.py:12".
+        follows_batch: whether it gets a batch, or what was made of one. Then the record that is
+            being mapped is only the last one of that batch.
+    """
+
+    number: int
+    text: str
+    follows_batch: bool = False
+
+
+class StepFailure(Exception):
+    """The function of a step has raised ``error`` for ``item``."""
+
+    def __init__(self, label: StepLabel, item: Any, error: BaseException) -> None:
+        super().__init__(label, item, error)
+        self.label = label
+        self.item = item
+        self.error = error

@@ -1,0 +1,99 @@
+"""Adds the progress and the figures of a job's stages up to those of the job.
+
+Only the job's sources count as its input, and not the data that its stages pass on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.messages import (
+    Figures,
+    Progress,
+    Split,
+    Spread,
+    StageProgress,
+    count_split_records,
+    get_split_bytes,
+)
+
+
+class InputSize(NamedTuple):
+    """The size of the input that a stage has from earlier stages."""
+
+    records: int = 0
+    size_bytes: int = 0
+
+    @classmethod
+    def of(cls, splits: Iterable[Split]) -> InputSize:
+        sizes = [(count_split_records(split) or 0, get_split_bytes(split)) for split in splits]
+        return cls(sum(records for records, _ in sizes), sum(size for _, size in sizes))
+
+
+def summarize(name: str, progress: Progress, ending: JobEnd | None) -> StageProgress:
+    """Describe a stage by its own progress, and by its end if it has ended."""
+    tasks_total = progress.map_tasks_total + progress.reduce_tasks_total
+    return StageProgress(
+        name,
+        phase="skipped" if progress.phase == "done" and not tasks_total else progress.phase,
+        fraction=progress.fraction,
+        tasks_done=progress.map_tasks_done + progress.reduce_tasks_done,
+        tasks_total=tasks_total,
+        records=progress.records,
+        items=0 if ending is None else sum(part.records for part in ending.parts),
+        shuffled_bytes=0 if ending is None else ending.figures.shuffled_bytes,
+        elapsed_s=progress.elapsed_s,
+    )
+
+
+def add_progress(
+    earlier: Progress, current: Progress, stored: InputSize, input_bytes_total: int
+) -> Progress:
+    """Add the progress of the current stage to that of all earlier ones."""
+    input_bytes = earlier.input_bytes_done + max(0, current.input_bytes_done - stored.size_bytes)
+    return Progress(
+        phase=current.phase,
+        map_tasks_done=earlier.map_tasks_done + current.map_tasks_done,
+        map_tasks_total=earlier.map_tasks_total + current.map_tasks_total,
+        reduce_tasks_done=earlier.reduce_tasks_done + current.reduce_tasks_done,
+        reduce_tasks_total=earlier.reduce_tasks_total + current.reduce_tasks_total,
+        records=earlier.records + max(0, current.records - stored.records),
+        input_bytes_done=min(input_bytes, input_bytes_total),
+        input_bytes_total=input_bytes_total,
+        attempts_failed=earlier.attempts_failed + current.attempts_failed,
+        elapsed_s=earlier.elapsed_s + current.elapsed_s,
+    )
+
+
+def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
+    """Add the figures of the current stage to those of all earlier ones."""
+    return Figures(
+        cpu_s=earlier.cpu_s + current.cpu_s,
+        watched_s=earlier.watched_s + current.watched_s,
+        in_user_code_s=earlier.in_user_code_s + current.in_user_code_s,
+        input_bytes=earlier.input_bytes + max(0, current.input_bytes - stored.size_bytes),
+        shuffled_bytes=earlier.shuffled_bytes + current.shuffled_bytes,
+        spilled_bytes=earlier.spilled_bytes + current.spilled_bytes,
+        stored_bytes=max(earlier.stored_bytes, current.stored_bytes),
+        nodes=current.nodes,
+        slots=current.slots,
+        attempts=earlier.attempts + current.attempts,
+        repeated=earlier.repeated + current.repeated,
+        partitions=max(earlier.partitions, current.partitions),
+        split_bytes=_merge(earlier.split_bytes, current.split_bytes),
+        map_s=_merge(earlier.map_s, current.map_s),
+        partition_bytes=_merge(earlier.partition_bytes, current.partition_bytes),
+        reduce_bytes=_merge(earlier.reduce_bytes, current.reduce_bytes),
+        reduce_s=_merge(earlier.reduce_s, current.reduce_s),
+    )
+
+
+def _merge(one: Spread, other: Spread) -> Spread:
+    """Merge two distributions. The median is that of the one with the larger sum."""
+    if not (one.total and other.total):
+        return one if one.total else other
+    median = one.median if one.total > other.total else other.median
+    largest = max(one.largest, other.largest)
+    return Spread(one.count + other.count, one.total + other.total, median, largest)

@@ -1,0 +1,220 @@
+"""Leads a job through its stages.
+
+Each stage is scheduled like a job of its own. Its splits are those of the job's sources and the
+parts that earlier stages have written::
+
+    stage 1 ── JobScheduler ──▶ StageEnd ─┐ in the job's record
+    stage 2 ── JobScheduler ──▶ StageEnd ─┤
+    stage 3 ── JobScheduler ──────────────┴─▶ JobEnd
+
+A stage begins when the end of the previous one is in the job's record. Everything about it follows
+from the specification and these ends. So a master that takes the job over arrives at the same
+tasks, and continues them as it would in any job.
+
+A job without a plan is a single stage with the number 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import accumulate, chain, compress
+
+import msgspec
+
+from map_reduce.jobs.scheduling import stage_totals
+from map_reduce.jobs.scheduling.ledger import Ledger
+from map_reduce.jobs.scheduling.partitioning import partitions_for
+from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
+from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
+from map_reduce.messages import (
+    BlockRef,
+    DeleteStageData,
+    Figures,
+    JobSpec,
+    Progress,
+    SideInput,
+    Split,
+    Stage,
+    StageInput,
+    StageProgress,
+    Tally,
+    get_split_bytes,
+    parts_to_splits,
+)
+
+BROADCAST_BYTES_MAX = 64 << 20
+"""Every node fetches a broadcast, and every worker unpickles it."""
+
+BROADCAST_MEMORY_SHARE = 0.25
+"""The share of a worker's memory for data that one broadcast can take."""
+
+TABLE_BYTES_PER_BYTE, TABLE_BYTES_PER_ITEM = 6, 250
+"""The memory that pickled items take as a table of Python objects, approximately."""
+
+SAMPLES_MAX = 256
+"""If a stage has more tasks, only the samples of some are kept."""
+
+
+class StageSequence:
+    """The stages of one job, and the ends of those that are done."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        self._spec = spec
+        self._stages: tuple[Stage, ...] = () if spec.plan is None else spec.plan.stages
+        self._ends: list[StageEnd] = []
+        self._refs: list[BlockRef] = []
+        self._stored_input = stage_totals.InputSize()  # of the current stage
+
+    @property
+    def number(self) -> int:
+        """The number of the current stage."""
+        return len(self._ends) + 1 if self._stages else 0
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the end of the current stage is that of the job."""
+        return self.number == len(self._stages)
+
+    @property
+    def elapsed_s(self) -> float:
+        """How long the stages that are done have taken."""
+        return self._ends[-1].progress.elapsed_s if self._ends else 0.0
+
+    def advance(self, end: StageEnd, ref: BlockRef) -> None:
+        """Go on to the next stage. ``ref`` is the block with the end of the current one."""
+        self._ends.append(end)
+        self._refs.append(ref)
+
+    def begin(self) -> tuple[JobSpec, StageTasks]:
+        """Describe the current stage as a job."""
+        spec, plan = self._spec, self._spec.plan
+        if plan is None:
+            return spec, NO_STAGE
+        stage = self._current
+        inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
+        splits = tuple(chain.from_iterable(inputs))
+        stored = compress(inputs, (read.stage for read in stage.inputs))
+        self._stored_input = stage_totals.InputSize.of(chain.from_iterable(stored))
+        input_bytes = sum(map(get_split_bytes, splits))
+        partitions = (
+            1 if stage.is_map_only else partitions_for(len(splits), plan.slots, input_bytes)
+        )
+        tasks = StageTasks(
+            self.number,
+            stage.is_map_only,
+            stage.records_at_a_time,
+            tuple(accumulate(map(len, inputs))),
+            tuple(self._side_inputs(stage)),
+            self._ends[-1].tally if self._ends else Tally(),
+        )
+        changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
+        return msgspec.structs.replace(spec, plan=None, **changes), tasks
+
+    @property
+    def _current(self) -> Stage:
+        return self._stages[len(self._ends)]
+
+    def _is_needed(self, read: StageInput) -> bool:
+        if read.unless_broadcast and self._is_broadcast(read.unless_broadcast):
+            return False
+        return all(map(self._is_broadcast, read.broadcasts))
+
+    def _is_broadcast(self, number: int) -> bool:
+        return self._ends[number - 1].summary.is_broadcast
+
+    def _splits(self, read: StageInput) -> tuple[Split, ...]:
+        if read.stage:
+            has_origins = self._stages[read.stage - 1].keeps_origins
+            parts = self._ends[read.stage - 1].parts
+            return parts_to_splits(parts, as_items=True, has_origins=has_origins)
+        assert self._spec.plan is not None
+        starts = (0, *self._spec.plan.source_ends)
+        return self._spec.splits[starts[read.source] : starts[read.source + 1]]
+
+    def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
+        needed = filter(self._is_needed, stage.inputs)
+        for number in sorted({number for read in needed for number in read.broadcasts}):
+            yield SideInput(number, self._refs[number - 1])
+        for number in stage.samples:
+            yield SideInput(number, self._refs[number - 1], is_sample=True)
+
+    def stage_end(self, ending: JobEnd, ledger: Ledger) -> StageEnd | None:
+        """Return what later stages need of the current one, or None if the job ends with it."""
+        if self.is_last or ending.failure is not None:
+            return None
+        stage, samples = self._current, ledger.samples()
+        summary = stage_totals.summarize(stage.name, ending.progress, ending)
+        is_wanted = any(
+            self.number in read.broadcasts for later in self._stages for read in later.inputs
+        )
+        if is_wanted and _fits_every_worker(ending, ledger):
+            summary = msgspec.structs.replace(summary, is_broadcast=True)
+        return StageEnd(
+            ending.parts[::-1] if stage.reverses else ending.parts,
+            samples[:: -(-len(samples) // SAMPLES_MAX) or 1],
+            summary,
+            self.progress(ending.progress),
+            ending.tally,
+            self.figures(ending.figures),
+        )
+
+    def job_end(self, ending: JobEnd) -> JobEnd:
+        """Return the end of the job, if the current stage is its last or has failed."""
+        if not self._stages:
+            return ending
+        return msgspec.structs.replace(
+            ending,
+            parts=ending.parts[::-1] if self._current.reverses else ending.parts,
+            progress=self.progress(ending.progress, ending),
+            figures=self.figures(ending.figures),
+        )
+
+    def progress(self, current: Progress, ending: JobEnd | None = None) -> Progress:
+        """Return the job's progress, from that of its current stage and the job's end."""
+        if not self._stages:
+            return current
+        stages = (
+            *(end.summary for end in self._ends),
+            stage_totals.summarize(self._current.name, current, ending),
+            *(StageProgress(stage.name) for stage in self._stages[self.number :]),
+        )
+        earlier = self._ends[-1].progress if self._ends else Progress()
+        total = stage_totals.add_progress(
+            earlier, current, self._stored_input, self._spec.input_bytes
+        )
+        is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
+        phase = "map" if is_between and ending is None else current.phase
+        return msgspec.structs.replace(total, phase=phase, stages=stages)
+
+    def figures(self, current: Figures) -> Figures:
+        """Return the job's figures, from those of its current stage."""
+        if not self._ends:
+            return current
+        return stage_totals.add_figures(self._ends[-1].figures, current, self._stored_input)
+
+    def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:
+        """Return the message that deletes all data that no remaining stage reads, if there is any.
+
+        It also names the data of earlier messages, in case a node has missed one.
+        """
+        if not self._ends:
+            return None
+        needed: set[int] = set()
+        for stage in () if has_ended else self._stages[len(self._ends) :]:
+            needed.update(stage.samples)
+            for read in stage.inputs:
+                needed.update((read.stage, *read.broadcasts))
+        done = tuple(range(1, self.number))
+        outputs = tuple(number for number in done if number not in needed)
+        return DeleteStageData(self._spec.job_id, done, outputs)
+
+
+def _fits_every_worker(ending: JobEnd, ledger: Ledger) -> bool:
+    """Whether a stage's output is small enough to be broadcast, judged by the workers that have
+    written it."""
+    size_bytes = sum(part.size_bytes for part in ending.parts)
+    items = sum(part.records for part in ending.parts)
+    table_bytes = TABLE_BYTES_PER_BYTE * size_bytes + TABLE_BYTES_PER_ITEM * items
+    memories = (ledger.counts_of(task).memory_bytes_max for task in ledger.map_tasks())
+    fits = all(table_bytes <= BROADCAST_MEMORY_SHARE * memory for memory in memories)
+    return fits and size_bytes <= BROADCAST_BYTES_MAX

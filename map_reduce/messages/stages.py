@@ -1,0 +1,87 @@
+"""Describes the stages of a pipeline, as nodes see them: which data goes where.
+
+A job with a :class:`StagePlan` runs its stages one after another, each with map tasks and perhaps
+reduce tasks of its own. Stages are numbered from 1; the results of the last one are the job's. What
+their tasks compute is in the job's functions, which only workers open.
+
+The plan is stored in the job's specification, so the order of these fields is a format.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from map_reduce.messages.base import Count
+
+STAGES_MAX = 250
+"""Every status of a job, and its line in the history, lists all stages."""
+
+
+class StageInput(msgspec.Struct, frozen=True, array_like=True):
+    """Data that a stage maps: the output of an earlier ``stage`` or, if that is 0, a ``source``.
+
+    A join is planned in two ways, and the size of one side decides between them. So the input is
+    only mapped if the outputs of all stages in ``broadcasts`` are small enough to be sent to every
+    worker, and that of the stage ``unless_broadcast``, if there is one, is not.
+    """
+
+    stage: Count = 0
+    source: Count = 0
+    broadcasts: tuple[Count, ...] = ()
+    unless_broadcast: Count = 0
+
+
+class Stage(msgspec.Struct, frozen=True, array_like=True):
+    """One pass over some inputs, which are mapped in this order.
+
+    Attributes:
+        name: its steps, for people.
+        is_map_only: whether nothing is shuffled: each map task writes a part of the output.
+        samples: the stages whose samples of keys its tasks need.
+        keeps_origins: whether each item of its output is stored with its file and line.
+        reverses: whether its output is the parts of its reduce tasks, from the last to the first.
+        records_at_a_time: if a task is divided, each part gets a multiple of this many records.
+            0: tasks are never divided.
+    """
+
+    name: str
+    inputs: tuple[StageInput, ...]
+    is_map_only: bool = True
+    samples: tuple[Count, ...] = ()
+    keeps_origins: bool = False
+    reverses: bool = False
+    records_at_a_time: Count = 1
+
+
+class StagePlan(msgspec.Struct, frozen=True, array_like=True):
+    """The stages of a job.
+
+    Attributes:
+        source_ends: for each source, the index after its last split in the job's splits.
+        slots: the size of the cluster at the submission. The partitions of each stage follow from
+            it, so that all masters choose the same.
+    """
+
+    stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
+    source_ends: tuple[Count, ...]
+    slots: Count
+
+
+class StageProgress(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of one stage.
+
+    ``phase`` is that of a job, or "skipped" if none of the stage's inputs was needed. ``fraction``
+    is the share of its work that is done. ``items`` is the size of its output, once it is done, and
+    ``is_broadcast`` says whether that is sent to every worker for a join.
+    """
+
+    name: str
+    phase: str = "waiting"
+    fraction: float = 0.0
+    tasks_done: int = 0
+    tasks_total: int = 0
+    records: int = 0
+    items: int = 0
+    shuffled_bytes: int = 0
+    elapsed_s: float = 0.0
+    is_broadcast: bool = False

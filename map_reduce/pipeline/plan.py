@@ -1,0 +1,231 @@
+"""The plan of a pipeline: frozen values that say what each task does.
+
+A plan is a series of *stages*. A stage maps its *feeds*, each of which is an input with the
+*operations* that are applied to its items. Then its *output* writes the items, or shuffles them.
+
+The plan is pickled with the user's functions, and stored in the ring. So the names of these classes
+and the order of their fields are a format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import msgspec
+
+from map_reduce.execution.steps import StepLabel
+from map_reduce.messages.stages import Stage, StageInput
+
+ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
+"""How the key of an item is found: a function, a column, several columns, or the item itself."""
+
+JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
+
+UNLABELLED = StepLabel(-1, "")
+
+
+class Operation(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that is done with each item. The planner gives it the label of its step."""
+
+    label: StepLabel = UNLABELLED
+
+
+class MapItems(Operation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+class FilterItems(Operation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+class FlatMapItems(Operation, frozen=True):
+    function: Callable[[Any], Any]
+
+
+class MapBatches(Operation, frozen=True):
+    function: Callable[[list[Any]], Any]
+    size: int
+
+
+class SampleItems(Operation, frozen=True):
+    """``depth``: how many samples come before it, so that those with one seed are independent."""
+
+    fraction: float
+    seed: int
+    depth: int = 0
+
+
+class KeyItems(Operation, frozen=True):
+    """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
+    "count" it makes only the key."""
+
+    key: ItemKey
+    purpose: Literal["group", "count", "distinct", "sort", "top"]
+
+
+class NumberTies(Operation, frozen=True):
+    """Prepares stored (key, item) pairs for the shuffle of a sort."""
+
+    reverse: bool
+
+
+class JoinOperation(Operation, frozen=True):
+    """An operation on the items of one side of a join."""
+
+    how: JoinKind
+    is_left: bool
+
+    @property
+    def keeps_unmatched(self) -> bool:
+        """Whether the result has the items of this side that match nothing."""
+        return self.how in (("left", "outer", "anti") if self.is_left else ("right", "outer"))
+
+
+class KeyForJoin(JoinOperation, frozen=True):
+    """Makes a (key, item) pair of each item that can be in the join's result."""
+
+    key: ItemKey
+
+
+class ProbeBroadcast(JoinOperation, frozen=True):
+    """Joins each item with the other side, which is the output of ``stage``."""
+
+    key: ItemKey
+    stage: int
+
+
+class RouteForJoin(JoinOperation, frozen=True):
+    """Prepares stored (key, item) pairs for the shuffle of a join. ``sides`` are the stages that
+    have stored the left and the right side."""
+
+    sides: tuple[int, int]
+
+
+class Feed(msgspec.Struct, frozen=True):
+    """An input of a stage, and the operations that run on its items, fused into one function."""
+
+    input: StageInput
+    operations: tuple[Operation, ...] = ()
+
+
+class Output(msgspec.Struct, frozen=True, kw_only=True):
+    """What a stage does with the items of its feeds. ``label`` is that of the step that asks for
+    it."""
+
+    label: StepLabel = UNLABELLED
+
+
+class StoreItems(Output, frozen=True):
+    """Stores the items; with ``limit``, only the first ones of each task."""
+
+    with_origins: bool = False
+    limit: int | None = None
+
+
+class StorePairs(Output, frozen=True):
+    """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
+
+
+class CountItems(Output, frozen=True):
+    """Stores nothing but the number of the items."""
+
+
+class StoreBest(Output, frozen=True):
+    """Stores the ``count`` (key, item) pairs of each task that come first if they are sorted."""
+
+    count: int
+    reverse: bool
+
+
+class WriteFiles(Output, frozen=True):
+    format: str
+
+
+class Shuffle(Output, frozen=True):
+    """Groups (key, value) pairs by their keys."""
+
+
+class ReduceGroups(Shuffle, frozen=True):
+    reduce: Callable[[Any, Any], Any]
+    combine: Callable[[Any, Any], Any] | None
+
+
+class CountGroups(Shuffle, frozen=True):
+    """Counts its items, which are keys and not pairs."""
+
+
+class CollectGroups(Shuffle, frozen=True):
+    """Gives (key, values) pairs. The ``operations`` run on them before they are stored, so a group
+    need not fit in memory."""
+
+    operations: tuple[Operation, ...] = ()
+
+
+class FirstOfGroups(Shuffle, frozen=True):
+    """Gives the first value of each key."""
+
+
+class SortGroups(Shuffle, frozen=True):
+    """Gives all values in the order of their keys. ``sample`` is the stage that stored the pairs."""
+
+    sample: int
+    reverse: bool
+
+
+class JoinGroups(Shuffle, frozen=True):
+    """Gives the pairs of a join. ``sides``: see :class:`RouteForJoin`."""
+
+    how: JoinKind
+    sides: tuple[int, int]
+
+
+class PlannedStage(msgspec.Struct, frozen=True):
+    """One pass over some feeds. ``name`` lists its steps, for people."""
+
+    name: str
+    feeds: tuple[Feed, ...]
+    output: Output
+
+    @property
+    def operations(self) -> list[Operation]:
+        """All operations of the stage."""
+        later = self.output.operations if isinstance(self.output, CollectGroups) else ()
+        return [*(operation for feed in self.feeds for operation in feed.operations), *later]
+
+    @property
+    def batch_size(self) -> int:
+        """The size of the stage's largest batches; 1 if it has none."""
+        return max((op.size for op in self.operations if isinstance(op, MapBatches)), default=1)
+
+    def for_nodes(self) -> Stage:
+        """Describe the stage without its functions, as the job's master needs it."""
+        output = self.output
+        samples: tuple[int, ...] = ()
+        if isinstance(output, SortGroups | JoinGroups):
+            samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
+        stores = output if isinstance(output, StoreItems) else StoreItems()
+        return Stage(
+            self.name,
+            tuple(feed.input for feed in self.feeds),
+            is_map_only=not isinstance(output, Shuffle),
+            samples=samples,
+            keeps_origins=stores.with_origins,
+            reverses=isinstance(output, SortGroups) and output.reverse,
+            records_at_a_time=self.batch_size if stores.limit is None else 0,
+        )
+
+
+class PipelinePlan(msgspec.Struct, frozen=True):
+    """The stages of a pipeline, in the order in which they run. They are numbered from 1."""
+
+    stages: tuple[PlannedStage, ...]
+
+    @property
+    def needs_line_numbers(self) -> bool:
+        """Whether its own operations need to know where each record comes from."""
+        return any(
+            (isinstance(stage.output, StoreItems) and stage.output.with_origins)
+            or any(isinstance(operation, SampleItems) for operation in stage.operations)
+            for stage in self.stages
+        )

@@ -1,0 +1,90 @@
+"""The steps of a pipeline as the user has written them: a graph of frozen values.
+
+Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps take
+the items of the same one, the pipeline branches there.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+
+from map_reduce.pipeline.plan import ItemKey, JoinKind, Operation
+
+
+class SourceFacts(Protocol):
+    """What the planner has to know of data that a pipeline reads."""
+
+    @property
+    def name(self) -> str:
+        """A few words for people."""
+
+    def size_bytes(self) -> float:
+        """Return its approximate size; infinite if that is unknown."""
+
+
+class Step(msgspec.Struct, frozen=True, eq=False):
+    """A step. ``name`` is such as "filter(is_paid)", and ``place`` such as "job.py:12"."""
+
+    name: str
+    place: str
+    inputs: tuple[Step, ...]
+
+
+class ReadStep(Step, frozen=True, eq=False):
+    sources: tuple[SourceFacts, ...]
+
+
+class ItemStep(Step, frozen=True, eq=False):
+    """A step that takes items one after another, and keeps their order."""
+
+    operation: Operation
+
+
+class ConcatStep(Step, frozen=True, eq=False):
+    pass
+
+
+class RebalanceStep(Step, frozen=True, eq=False):
+    pass
+
+
+class GroupStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class CountStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class ReduceStep(Step, frozen=True, eq=False):
+    reduce: Any
+    combine: Any
+
+
+class DistinctStep(Step, frozen=True, eq=False):
+    key: ItemKey
+
+
+class SortStep(Step, frozen=True, eq=False):
+    key: ItemKey
+    reverse: bool
+
+
+class JoinStep(Step, frozen=True, eq=False):
+    keys: tuple[ItemKey, ItemKey]
+    how: JoinKind
+
+
+def in_running_order(last: Step) -> list[Step]:
+    """Return a step and all that it depends on, each once, and each after its inputs."""
+    ordered: dict[Step, None] = {}
+    unfinished = [last]  # without recursion: a loop can add thousands of steps
+    while unfinished:
+        step = unfinished[-1]
+        if missing := [earlier for earlier in step.inputs if earlier not in ordered]:
+            unfinished += reversed(missing)
+        else:
+            ordered[unfinished.pop()] = None
+    return list(ordered)

@@ -1,0 +1,154 @@
+"""Writes what the tasks of a pipeline store: items, pairs, or only what an action needs of them.
+
+All but files are in the format of a job's results: pickled ([keys], [values]), one after another.
+If the keys are left out, the values are the items; otherwise the pairs are.
+"""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from map_reduce.errors import BadKeyError, BadPairError
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.shuffle.serialization import (
+    dump_lists,
+    explain_unpicklable,
+    pickling_error,
+)
+from map_reduce.messages.work import OutputPart
+from map_reduce.util.ordering import IncomparableError, in_order
+
+SAMPLED_KEYS_MAX = 512
+SAMPLE_BYTES_MAX = 32 << 10
+
+_GOLDEN_RATIO = 0.6180339887498949
+"""Its multiples are spread evenly, and follow no period that an input could have."""
+
+
+class PairWriter(ResultWriter):
+    """Writes keys and values."""
+
+    def _explain_unpicklable(
+        self, keys: list[Any], values: list[Any], error: Exception
+    ) -> UserCodeFailure:
+        for value in (*values, *keys):
+            if reason := pickling_error(value):
+                headline = explain_unpicklable(value, "value", reason)
+                where = f"while it stored {format_value(value)}"
+                return UserCodeFailure(BadPairError, where, headline, unpicklable=True)
+        return UserCodeFailure(BadPairError, "while it stored its items", original=error)
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        return dump_lists(keys, values)
+
+
+class ItemWriter(PairWriter):
+    """Writes only the values."""
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        return dump_lists([], values)
+
+
+class ReversingWriter(ItemWriter):
+    """Writes the values from the last to the first. They wait in a second file."""
+
+    def __init__(self, path: Path, *, digests: bool = True) -> None:
+        super().__init__(path, digests=digests)
+        self._waiting_path = path.with_name(f"{path.name}.reversed")
+        self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
+        self._pieces: list[tuple[int, int]] = []  # where each is in that file, and its length
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        return super()._encode(keys, values[::-1])
+
+    def _append(self, data: bytes) -> None:
+        self._pieces.append((self._waiting.tell(), self._waiting.write(data)))
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        for offset, length in reversed(self._pieces):
+            self._waiting.seek(offset)
+            super()._append(self._waiting.read(length))
+        return super().finish()
+
+    def close(self) -> None:
+        self._waiting.close()
+        self._waiting_path.unlink(missing_ok=True)
+        super().close()
+
+
+class SamplingWriter(PairWriter):
+    """Writes keys and values, and keeps one key of each so many."""
+
+    def __init__(self, path: Path, *, digests: bool = True) -> None:
+        super().__init__(path, digests=digests)
+        self._sampled: list[Any] = []
+        self._interval = 1
+
+    def flush(self) -> None:
+        end = self.records + len(self.keys)
+        while (position := self._next_position()) < end:
+            self._sampled.append(self.keys[max(0, position - self.records)])
+            if len(self._sampled) == SAMPLED_KEYS_MAX:
+                self._thin_out()
+        super().flush()
+
+    def _next_position(self) -> int:
+        number = len(self._sampled)
+        return int(self._interval * (number + number * _GOLDEN_RATIO % 1))
+
+    def _thin_out(self) -> None:
+        pairs = range(len(self._sampled) // 2)
+        self._sampled = [self._sampled[2 * at + round(at * _GOLDEN_RATIO % 1)] for at in pairs]
+        self._interval *= 2
+
+    def sample(self) -> OutputPart:
+        while True:
+            count = len(self._sampled)
+            data = dump_lists(self._sampled, [self._interval] * count)
+            if len(data) <= SAMPLE_BYTES_MAX:
+                return OutputPart(count, data, None)
+            self._thin_out()
+
+
+class CountingWriter(ResultWriter):
+    """Only counts the results."""
+
+    def flush(self) -> None:
+        self.records += len(self.keys)
+        self.keys.clear()
+        self.values.clear()
+
+
+class BestWriter(ItemWriter):
+    """Writes the ``count`` values, which are (key, item) pairs, that come first in a stable sort."""
+
+    def __init__(self, path: Path, count: int, reverse: bool, *, digests: bool = True) -> None:
+        super().__init__(path, digests=digests)
+        self._count = count
+        self._reverse = reverse
+
+    def flush(self) -> None:
+        if len(self.values) >= 2 * self._count:
+            self._drop_worse()
+
+    def _drop_worse(self) -> None:
+        try:
+            self.values[:] = choose_best(self.values, self._count, self._reverse)
+        except IncomparableError as error:
+            raise UserCodeFailure(BadKeyError, "", f"the keys {error}") from error
+        del self.keys[len(self.values) :]
+
+    def finish(self) -> OutputPart:
+        self._drop_worse()
+        super().flush()
+        return super().finish()
+
+
+def choose_best(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
+    """Return the first (key, item) pairs of a stable sort. Raises IncomparableError."""
+    return in_order(pairs, itemgetter(0), descending=reverse)[:count]

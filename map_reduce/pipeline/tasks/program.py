@@ -1,0 +1,237 @@
+"""Gives each task of a pipeline its functions, made from the plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from operator import itemgetter
+from typing import Any, TypeVar
+
+from map_reduce import reducers
+from map_reduce.counters import PerTask, TaskFunction
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.stages import StagedFunctions, StageTask
+from map_reduce.pipeline import plan
+from map_reduce.pipeline.tasks import files, fusion, joins, outputs, sampling, sorting
+from map_reduce.pipeline.tasks.fusion import Chain
+from map_reduce.pipeline.tasks.keys import frozen, key_function
+from map_reduce.pipeline.tasks.side_inputs import read_table
+
+_Value = TypeVar("_Value")
+
+
+class PipelineProgram(StagedFunctions):
+    """The functions of a pipeline's job. Its pickle is the plan."""
+
+    def __init__(self, pipeline: plan.PipelinePlan) -> None:
+        self.plan = pipeline
+        self._stage: _StageProgram | None = None  # the last one that this process has worked for
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        if self._stage is None or self._stage.number != task.stage:
+            self._stage = _StageProgram(task.stage, self.plan.stages[task.stage - 1])
+        return self._stage.for_task(task)
+
+    def __call__(self, step: int, arguments: tuple[Any, ...]) -> Any:
+        labelled = next(part for part in list_parts(self.plan) if part.label.number == step)
+        return _function_to_replay(labelled)(*arguments)
+
+
+def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.Operation | plan.Output]:
+    """Yield all parts of a plan that can have functions of the user."""
+    for stage in pipeline.stages:
+        yield from stage.operations
+        yield stage.output
+
+
+def _function_to_replay(part: Any) -> Callable[..., Any]:
+    if isinstance(part, plan.WriteFiles):
+        return files.item_encoder(part.format)
+    if isinstance(part, plan.JoinOperation):
+        return joins.join_key_function(getattr(part, "key", None))
+    if isinstance(part, plan.KeyItems):
+        return key_function(part.key)
+    function: Callable[..., Any] = part.reduce if isinstance(part, plan.Output) else part.function
+    return function
+
+
+class _FusedMap(PerTask):
+    """The map function of a feed. ``fuse`` returns its chain, with batches or without."""
+
+    def __init__(self, fuse: Callable[[bool], Chain], is_keyed: bool) -> None:
+        self._fuse = fuse
+        self._is_keyed = is_keyed
+
+    def begin(self) -> TaskFunction:
+        return self._begin(self._fuse(True))
+
+    def begin_record_by_record(self) -> TaskFunction:
+        return self._begin(self._fuse(False))
+
+    def _begin(self, chain: Chain) -> TaskFunction:
+        one = chain.one
+        if self._is_keyed:
+            return TaskFunction(lambda key, value: one((key, value)), chain.end)
+        return TaskFunction(lambda _, record: one(record), chain.end)
+
+
+class _StageProgram:
+    """The functions of one stage. It reads each side input once for all tasks of its process."""
+
+    def __init__(self, number: int, stage: plan.PlannedStage) -> None:
+        self.number = number
+        self._stage = stage
+        self._side_values: dict[int, Any] = {}
+
+    def for_task(self, task: StageTask) -> LoadedFunctions:
+        output = self._stage.output
+        mapper = _FusedMap(partial(self._fuse_feed, task), task.is_keyed)
+        if isinstance(output, plan.Shuffle):
+            functions = self._shuffle_functions(mapper, output, task)
+        else:
+            limit = output.limit if isinstance(output, plan.StoreItems) else None
+            functions = LoadedFunctions(
+                mapper, reducers.first, None, open_writer=_choose_writer(output), limit=limit
+            )
+        return functions._replace(step=output.label if output.label.text else None)
+
+    def _shuffle_functions(
+        self, mapper: _FusedMap, output: plan.Shuffle, task: StageTask
+    ) -> LoadedFunctions:
+        match output:
+            case plan.ReduceGroups():
+                return assemble_functions(mapper, output.reduce, output.combine)
+            case plan.CountGroups():
+                return assemble_functions(mapper, reducers.sum, None)
+            case plan.CollectGroups(operations=()):
+                return LoadedFunctions(mapper, lambda key, values: values, None)
+            case plan.CollectGroups():
+                one = self._fuse(output.operations, fusion.AS_VALUES, task, True).one
+                functions = LoadedFunctions(
+                    mapper, lambda key, values: map(itemgetter(1), one((key, values))), None
+                )
+            case plan.FirstOfGroups():
+                functions = LoadedFunctions(mapper, _first_item, reducers.first.combine)
+            case plan.JoinGroups():
+                functions = LoadedFunctions(mapper, partial(joins.join_group, output.how), None)
+            case plan.SortGroups():
+                functions = self._sort_functions(mapper, output, task)
+        if task.input is not None:
+            return functions
+        return functions._replace(open_writer=_choose_writer(output), flattens=True)
+
+    def _sort_functions(
+        self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
+    ) -> LoadedFunctions:
+        reduce = sorting.in_reverse_order if output.reverse else sorting.in_order_of_input
+        bounds = None
+        if task.input is not None:
+            sample = task.samples[output.sample]
+            bounds = self._once(0, partial(sorting.find_bounds, sample, task.partitions))
+        return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
+
+    def _fuse_feed(self, task: StageTask, has_batches: bool) -> Chain:
+        assert task.input is not None
+        operations = self._stage.feeds[task.input].operations
+        return self._fuse(operations, _end_of_chain(self._stage.output, task), task, has_batches)
+
+    def _fuse(
+        self, operations: tuple[plan.Operation, ...], end: Chain, task: StageTask, has_batches: bool
+    ) -> Chain:
+        chain = end
+        for operation in reversed(operations):
+            label = operation.label
+            if isinstance(operation, plan.MapBatches):
+                size = operation.size if has_batches else 1
+                chain = fusion.in_batches(operation.function, size, label, chain)
+            else:
+                put_before, function = self._item_function(operation, task)
+                chain = put_before(function, label, chain)
+        return chain
+
+    def _item_function(
+        self, operation: plan.Operation, task: StageTask
+    ) -> tuple[Callable[..., Chain], fusion.ItemFunction]:
+        """Return how an operation is fused, and its function for one item."""
+        match operation:
+            case plan.MapItems():
+                return fusion.transform, operation.function
+            case plan.FilterItems():
+                return fusion.select, operation.function
+            case plan.FlatMapItems():
+                return fusion.expand, operation.function
+            case plan.SampleItems():
+                return fusion.select, sampling.make_sampler(operation, task.locate)
+            case plan.KeyItems():
+                return fusion.transform, _pair_function(operation)
+            case plan.NumberTies():
+                numbered = sorting.number_ties(lambda: task.locate()[2], operation.reverse)
+                return fusion.transform, numbered
+        return fusion.expand, self._join_function(operation, task)
+
+    def _join_function(self, operation: plan.Operation, task: StageTask) -> joins.ItemExpander:
+        if isinstance(operation, plan.KeyForJoin):
+            return joins.make_pairs(operation)
+        if isinstance(operation, plan.ProbeBroadcast):
+            table = self._once(operation.stage, partial(read_table, task.outputs[operation.stage]))
+            return joins.make_probe(operation, table)
+        assert isinstance(operation, plan.RouteForJoin)
+        left, right = (task.samples[side] for side in operation.sides)
+        hot = self._once(
+            0, partial(joins.find_hot_keys, operation.how, left, right, task.partitions)
+        )
+        return joins.make_router(operation, hot, task.partitions)
+
+    def _once(self, stage: int, read: Callable[[], _Value]) -> _Value:
+        """Return what ``read`` makes of the output of a stage or, for 0, of this stage's samples."""
+        if stage not in self._side_values:
+            self._side_values[stage] = read()
+        value: _Value = self._side_values[stage]
+        return value
+
+
+def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
+    return items[:1]
+
+
+def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
+    get_key = key_function(operation.key)
+    if operation.purpose == "count":
+        return get_key
+    if operation.purpose in ("group", "top"):
+        return lambda item: (get_key(item), item)
+    convert = frozen if operation.purpose == "distinct" else sorting.sortable
+    return lambda item: (convert(get_key(item)), item)
+
+
+def _end_of_chain(output: plan.Output, task: StageTask) -> Chain:
+    """Return the chain that turns a stage's items into the pairs that its output needs."""
+    if isinstance(output, plan.CountGroups):
+        return fusion.AS_KEYS
+    if isinstance(output, plan.Shuffle | plan.StorePairs):
+        return fusion.AS_PAIRS
+    if isinstance(output, plan.StoreItems) and output.with_origins:
+        return fusion.keyed_by(task.locate)
+    if isinstance(output, plan.WriteFiles):
+        return fusion.transform(files.item_encoder(output.format), output.label, fusion.AS_VALUES)
+    return fusion.AS_VALUES
+
+
+def _choose_writer(output: plan.Output) -> Callable[..., Any]:
+    writer: Callable[..., Any]
+    match output:
+        case plan.WriteFiles():
+            writer = partial(files.open_file_writer, output.format)
+        case plan.StoreBest():
+            writer = partial(outputs.BestWriter, count=output.count, reverse=output.reverse)
+        case plan.CountItems():
+            writer = outputs.CountingWriter
+        case plan.StorePairs():
+            writer = outputs.SamplingWriter
+        case plan.StoreItems(with_origins=True):
+            writer = outputs.PairWriter
+        case plan.SortGroups(reverse=True):
+            writer = outputs.ReversingWriter
+        case _:
+            writer = outputs.ItemWriter
+    return lambda path, digests: writer(path, digests=digests)
