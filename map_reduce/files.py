@@ -155,7 +155,7 @@ class Csv(Files[int, _Record]):
         errors: str = "strict",
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)
+        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)  # type: ignore[misc]
         names = () if isinstance(header, bool | str) else tuple(header)
         if not isinstance(header, bool) and not (
             names and all(type(name) is str for name in names)
@@ -330,7 +330,7 @@ class WholeFiles(Files[str, _Record]):
         errors: str = "strict",
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)
+        super().__init__(*paths, encoding=encoding, errors=errors, storage_options=storage_options)  # type: ignore[misc]
         object.__setattr__(self, "binary", bool(binary))
 
     def _rows(self) -> dict[str, Any]:

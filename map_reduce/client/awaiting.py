@@ -11,6 +11,8 @@ import contextvars
 import threading
 from typing import Protocol, TypeVar
 
+from map_reduce.errors import UserCodeError
+
 _Result_co = TypeVar("_Result_co", covariant=True)
 
 
@@ -52,4 +54,12 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
         await finished.wait()
     finally:
         stop.set()
-    return outcome.result()
+    try:
+        return outcome.result()
+    except UserCodeError as error:
+        if not isinstance(error, StopIteration):
+            raise
+        # Python turns a StopIteration that leaves a coroutine into a RuntimeError.
+        plain = UserCodeError(str(error))
+        plain.original = error.original
+        raise plain from error.original

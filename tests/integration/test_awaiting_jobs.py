@@ -42,17 +42,6 @@ def gate(tmp_path):
     (tmp_path / "gate").touch()
 
 
-@pytest.fixture(params=["embedded", pytest.param("cluster", marks=pytest.mark.long)])
-def any_server(request):
-    if request.param == "embedded":
-        yield request.getfixturevalue("server")
-    else:
-        with ServerInterface(
-            request.getfixturevalue("local_cluster").address, quiet=True
-        ) as remote:
-            yield remote
-
-
 def test_awaiting_gives_the_dict_of_result(server):
     job = server.startup(["a b", "b"], maps.words, reducers.sum)
     counts = run(job)
@@ -75,8 +64,17 @@ def test_a_hundred_jobs_are_gathered_while_the_default_executor_is_busy(server):
     assert run(gather()) == [{number: 1} for number in range(100)]
 
 
-def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(any_server, gate):
-    job = start_blocked(any_server, gate)
+def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(server, gate):
+    time_out_and_await_again(start_blocked(server, gate), gate)
+
+
+@pytest.mark.long
+def test_a_timeout_ends_the_wait_although_the_master_holds_its_answers(local_cluster, gate):
+    with ServerInterface(str(local_cluster.addresses[0]), quiet=True) as remote:
+        time_out_and_await_again(start_blocked(remote, gate), gate)
+
+
+def time_out_and_await_again(job, gate):
     with pytest.raises(asyncio.TimeoutError):
         run(job, 0.1)
     assert_no_thread_waits()

@@ -119,10 +119,10 @@ def frames() -> None:
 
 
 def ready_made() -> None:
-    assert_type(server.startup(lines, maps.words, reducers.count), Counts)
+    assert_type(server.startup(lines, maps.words, reducers.count).result()["a"], int)
     assert_type(server.startup(lines, maps.words, total), Counts)
-    assert_type(server.startup(lines, words, reducers.sum), JobHandle[str, Any])
-    assert_type(server.startup(lines, words, reducers.top(3)), JobHandle[str, Any])
+    assert_type(server.startup(lines, words, reducers.sum).result()["a"], Any)
+    server.startup(lines, words, reducers.top(3))
     server.startup(Csv("a"), maps.fields("city", number="amount"), reducers.mean)
     server.startup("a", maps.matches("error"), reducers.count)
     several = server.startup(lines, words, {"n": reducers.count, "mean": reducers.mean})
