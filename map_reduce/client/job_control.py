@@ -46,7 +46,7 @@ else:  # a small job that succeeds needs none of these
 
 log = LazyLogger("map_reduce.client.handle")  # the name that users set levels for
 
-JobPhase = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
+StateName = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 
 CANCEL_S_MAX = 1.0
 """How long an interrupted client waits for the end of the job that it cancelled."""
@@ -107,14 +107,14 @@ class JobControl(StoredInput):
         notebook.JobCard(self.name, repr(self), get_status, self._preview).show()
 
     @property
-    def state(self) -> JobPhase:
+    def state(self) -> StateName:
         """``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``.
 
         Raises:
             JobLostError: no node knows the job any more.
             ClusterError: no node that knows the job answers now.
         """
-        return cast(JobPhase, self.progress.phase)
+        return cast(StateName, self.progress.phase)
 
     @property
     def is_running(self) -> bool:

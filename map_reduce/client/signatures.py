@@ -32,7 +32,7 @@ Reduce: TypeAlias = (
 """A reduce function, or several reducers by name."""
 
 
-class Frame(Protocol):
+class FrameLike(Protocol):
     """A data frame, or a table of pyarrow. Its records are not the items that it iterates over."""
 
     @property
@@ -45,7 +45,7 @@ Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
 Keyed: TypeAlias = Files[InKey, InValue] | JobHandle[InKey, InValue] | Mapping[InKey, InValue]
 """Inputs whose type names the types of both arguments of map."""
 
-Untyped: TypeAlias = Dataset | Frame | Sequence[StoredInput | Files]
+Untyped: TypeAlias = Dataset | FrameLike | Sequence[StoredInput | Files]
 """Inputs whose type says nothing about their records."""
 
 Mixed: TypeAlias = list[StoredInput | Files | Paths | Mapping[Any, Any] | list[Any]]

@@ -70,7 +70,7 @@ def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(server, gate):
 
 @pytest.mark.long
 def test_a_timeout_ends_the_wait_although_the_master_holds_its_answers(local_cluster, gate):
-    with ServerInterface(str(local_cluster.addresses[0]), quiet=True) as remote:
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as remote:
         time_out_and_await_again(start_blocked(remote, gate), gate)
 
 
