@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -172,7 +172,8 @@ class Job(msgspec.Struct, frozen=True):
     Args:
         map: called as ``map(key, value)`` for every input record; returns, or yields, pairs.
         reduce: called as ``reduce(key, values)`` for every distinct key; or one of
-            :mod:`map_reduce.reducers`, which need no combiner.
+            :mod:`map_reduce.reducers`, which need no combiner; or a dict of these, which gives a
+            dict of results with the same names for each key.
         combine: called as ``combine(key, values)`` on part of a key's values, in order, any number
             of times. Its result replaces them, so less data moves. It must not change what
             ``reduce`` returns.
@@ -185,12 +186,12 @@ class Job(msgspec.Struct, frozen=True):
             "csv", "lines" or "parquet". Such a job has no other results.
 
     Raises:
-        FunctionError: one of the functions is not callable.
+        FunctionError: one of the functions is not callable, or a dict of reducers is wrong.
         ConfigError: ``options``, ``sort``, ``sort_values`` or ``save_as`` has a wrong value.
     """
 
     map: MapFunction
-    reduce: ReduceFunction
+    reduce: ReduceFunction | Mapping[Any, Any]
     combine: ReduceFunction | None = None
     name: str = ""
     options: Options = Options()
@@ -210,6 +211,14 @@ class Job(msgspec.Struct, frozen=True):
             )
         if type(self.sort) is not bool:
             raise ConfigError(f"sort is {self.sort!r}; it can be True or False")
+        if isinstance(self.reduce, Mapping):
+            from map_reduce.reducers import as_reducer  # late: few jobs have a dict of reducers
+
+            reducer = as_reducer(self.reduce)
+            combine: object = self.combine
+            if combine is self.reduce:
+                force_setattr(self, "combine", reducer)
+            force_setattr(self, "reduce", reducer)
         for role in ("map", "reduce", "combine"):
             function = getattr(self, role)
             if not callable(function) and not (role == "combine" and function is None):

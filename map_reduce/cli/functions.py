@@ -26,7 +26,7 @@ READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
                 for name in reducers.__all__
                 if isinstance(getattr(reducers, name), reducers.Reducer)
             ),
-            *("top(3)", "bottom(3)"),
+            *("top(3)", "bottom(3)", "quantile(0.95)"),
         ),
     ),
     "by": (builtins, ("str",)),
@@ -85,6 +85,8 @@ def load_function(text: str, role: str) -> Callable[..., Any]:
     except AttributeError:
         hint = did_you_mean(name, (word for word in vars(module) if not word.startswith("_")))
         raise FunctionError(f"--{role} {text!r}: {source} has no {name!r}{hint}") from None
+    if role == "reduce":
+        function = reducers.as_reducer(function)
     if not callable(function):
         raise FunctionError(f"--{role} {text!r}: {name} is not a function")
     return function  # type: ignore[no-any-return]

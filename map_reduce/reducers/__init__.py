@@ -7,11 +7,16 @@
 Each is a function ``reduce(key, values)``. A direct call gives the same result as a job:
 
     sum, count, mean         numbers; how many values there are
+    median, quantile(0.95)   exact, also of more values than fit in memory
+    stdev                    the sample standard deviation
     min, max                 the smallest and the largest value
     top(3), bottom(3)        the three largest or smallest, in order; also by a key function
     first, last              in the order of the sequential run
     distinct                 the different values; count_distinct how many there are
     collect                  all values, in the order of the sequential run
+
+A dict of reducers, such as ``{"orders": count, "total": sum}``, gives a dict of results for each
+key. :func:`as_reducer` turns it into one function.
 
 Theory of operation. A reducer whose result is smaller than its values has a *combiner*:
 ``combine(key, values)`` returns one value that replaces them. If a result could be mistaken for a
@@ -33,6 +38,10 @@ before grouping (``execution/functions.py``).
 
 from __future__ import annotations
 
+from map_reduce.reducers.deviation import STDEV as stdev
+from map_reduce.reducers.dicts import as_reducer
+from map_reduce.reducers.quantiles import MEDIAN as median
+from map_reduce.reducers.quantiles import quantile
 from map_reduce.reducers.ready_made import COLLECT as collect
 from map_reduce.reducers.ready_made import COUNT as count
 from map_reduce.reducers.ready_made import COUNT_DISTINCT as count_distinct
@@ -47,6 +56,7 @@ from map_reduce.reducers.ready_made import Reducer, bottom, top
 
 __all__ = [
     "Reducer",
+    "as_reducer",
     "bottom",
     "collect",
     "count",
@@ -56,7 +66,10 @@ __all__ = [
     "last",
     "max",
     "mean",
+    "median",
     "min",
+    "quantile",
+    "stdev",
     "sum",
     "top",
 ]

@@ -8,14 +8,22 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import lru_cache
-from numbers import Integral, Real
+from itertools import chain
+from numbers import Real
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import FunctionError, shown
+from map_reduce.reducers.batching import BATCH_SIZE, LazyValues, as_list, in_batches
 from map_reduce.reducers.float_sums import expand_sum, fraction_sum, nearest_float, round_sum
+from map_reduce.reducers.number_types import (
+    NOT_ADDABLE,
+    is_narrow_float,
+    is_numpy_integer,
+    python_number,
+)
 from map_reduce.util.ordering import (
     PLAIN,
     IncomparableError,
@@ -31,8 +39,6 @@ if TYPE_CHECKING:
 _INTS = frozenset((int, bool))
 
 _FLOATS = frozenset((float,))
-
-_NOT_ADDABLE = (str, bytes, bytearray, tuple, list, dict, set, frozenset)
 
 _ADVICE = "cannot be added up; let map leave it out, or return a number instead"
 
@@ -105,7 +111,11 @@ class Reducer:
 
 
 def _flatten(values: Iterable[Any]) -> list[Any]:
-    """Return the values, with each :class:`Left` replaced by the values in it."""
+    """Return the values, with each :class:`Left` replaced by the values in it. A list without one
+    is not copied."""
+    values = as_list(values)
+    if Left not in map(type, values):
+        return values
     flat: list[Any] = []
     for value in values:
         if type(value) is Left:
@@ -131,7 +141,7 @@ class _Total(NamedTuple):
     values: int
     exact: int | Fraction
     floats: tuple[float, ...] | None
-    others: tuple[Any, ...]
+    others: tuple[Any, ...] | LazyValues
 
 
 class _TotalPart(Part):
@@ -143,7 +153,7 @@ def _add_up(values: Sequence[Any]) -> _Total:
     kinds = set(map(type, values))
     if kinds <= _INTS:
         return _Total(len(values), sum(values), None, ())
-    if all(map(_is_numpy_integer, kinds)):
+    if all(map(is_numpy_integer, kinds)):
         return _Total(len(values), sum(map(int, values)), None, ())
     if kinds == _FLOATS:
         return _Total(len(values), *expand_sum(values), ())
@@ -164,7 +174,7 @@ def _add_up(values: Sequence[Any]) -> _Total:
             others.extend(part.others)
             continue
         count += 1
-        if isinstance(value, int) or _is_numpy_integer(kind):
+        if isinstance(value, int) or is_numpy_integer(kind):
             exact += int(value)
         elif isinstance(value, float):
             has_floats = True
@@ -177,29 +187,34 @@ def _add_up(values: Sequence[Any]) -> _Total:
     return _Total(count, exact + overflown, expansion, tuple(others))
 
 
-@lru_cache(maxsize=1024)
-def _is_numpy_integer(kind: Any) -> bool:
-    """Whether this is one of numpy's types of whole numbers. Added directly, True and True would be
-    True, and 200 and 100 of 8 bits would be 44."""
-    if kind.__module__ != "numpy":
-        return False
-    is_bool = kind.__name__ in ("bool", "bool_")
-    return is_bool or (issubclass(kind, Integral) and kind.__name__ != "timedelta64")
+def _add_up_all(values: Iterable[Any]) -> _Total:
+    """Return :func:`_add_up` of values that can be larger than memory. In that case, the values
+    without an exact sum are not kept, but read again whenever they are needed."""
+    if type(values) is list or not isinstance(values, list | LazyValues):
+        return _add_up(_flatten(values))
+
+    def totals() -> Iterator[_Total]:
+        return (_add_up(_flatten(batch)) for batch in in_batches(values))
+
+    total, others = _add_up(()), 0
+    for more in totals():
+        others += len(more.others)
+        total = _add_up([_TotalPart(total), _TotalPart(more._replace(others=()))])
+    lazy = LazyValues(lambda: chain.from_iterable(more.others for more in totals()), others)
+    return total._replace(others=lazy if others else ())
 
 
 def _widen_floats(total: _Total) -> _Total:
     """Return the total with numpy's floats of 16 and 32 bits among its floats, if it also has other
     numbers. Added directly, these would be rounded to as few bits."""
-    narrow = [value for value in total.others if _is_narrow_float(value)]
-    if not narrow or total.values == len(total.others):
+    if total.values == len(total.others) or not any(map(is_narrow_float, total.others)):
         return total
-    overflown, floats = expand_sum([*(total.floats or ()), *map(float, narrow)])
-    others = tuple(value for value in total.others if not _is_narrow_float(value))
-    return _Total(total.values, total.exact + overflown, floats, others)
+    rest = _TotalPart((total.values - len(total.others), total.exact, total.floats, ()))
 
+    def widened() -> Iterator[Any]:
+        return chain([rest], map(python_number, total.others))
 
-def _is_narrow_float(value: Any) -> bool:
-    return type(value).__module__ == "numpy" and type(value).__name__ in ("float16", "float32")
+    return _add_up_all(LazyValues(widened, 1 + len(total.others)))
 
 
 def _enough_digits(total: _Total) -> AbstractContextManager[object]:
@@ -207,16 +222,19 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
     import decimal  # late: few jobs need it
 
-    numbers = [
-        value for value in total.others if isinstance(value, decimal.Decimal) and value.is_finite()
-    ]
+    def numbers() -> Iterator[decimal.Decimal]:
+        decimals = (value for value in total.others if isinstance(value, decimal.Decimal))
+        return filter(decimal.Decimal.is_finite, decimals)
+
     context = decimal.getcontext().copy()
-    if all(len(number.as_tuple().digits) <= context.prec for number in numbers):
+    if all(len(number.as_tuple().digits) <= context.prec for number in numbers()):
         return nullcontext()
-    numbers.append(decimal.Decimal(int(total.exact)))
-    highest = max(number.adjusted() for number in numbers)
-    lowest = min(int(number.as_tuple().exponent) for number in numbers)
-    context.prec = highest - lowest + 1 + len(str(len(numbers)))
+    count, highest, lowest = 1, decimal.Decimal(int(total.exact)).adjusted(), 0
+    for number in numbers():
+        count += 1
+        highest = max(highest, number.adjusted())
+        lowest = min(lowest, int(number.as_tuple().exponent))
+    context.prec = highest - lowest + 1 + len(str(count))
     return decimal.localcontext(context)
 
 
@@ -224,9 +242,9 @@ class _Adding(Reducer):
     """The common code of sums and means."""
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
-        total = _widen_floats(_add_up(_flatten(values)))
+        total = _widen_floats(_add_up_all(values))
         for value in total.others:
-            if value is None or isinstance(value, (*_NOT_ADDABLE, Part)):
+            if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
                 raise self.wrong(key, value, _ADVICE)
         if not total.others:
             return self._result(key, total)
@@ -306,7 +324,14 @@ class _Count(Reducer):
     """The number of a key's values. Each value is replaced by 1 before grouping."""
 
     def __call__(self, key: Any, values: Iterable[Any]) -> int:
-        return len(list(values))
+        return sum(value.content if type(value) is _CountPart else 1 for value in values)
+
+    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+        return _CountPart(self(key, values))
+
+
+class _CountPart(Part):
+    """A number of values. Only a dict of reducers needs it: its other reducers need the values."""
 
 
 class _Extreme(Reducer):
@@ -325,6 +350,8 @@ class _Extreme(Reducer):
                 if is_nan(value):
                     return value
         try:
+            if type(values) is not list:  # on disk
+                values = list(map(self._choose, in_batches(values)))
             return self._choose(values)
         except IncomparableError as error:
             raise TypeError(f"{self!r}: of key {shown(key)}, {error}") from error
@@ -382,6 +409,12 @@ class _Top(Reducer):
         return _Top, (self.name, self.k, self.key)
 
     def __call__(self, key: Any, values: Iterable[Any]) -> list[Any]:
+        best: list[Any] = []
+        for batch in in_batches(values, max(BATCH_SIZE, 4 * self.k)):
+            best = self._best(key, best + batch)
+        return best
+
+    def _best(self, key: Any, values: list[Any]) -> list[Any]:
         flat: list[Any] = []
         for value in _flatten(values):
             flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
@@ -440,7 +473,7 @@ class _Last(Reducer):
     plain = True
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Any:
-        *_, value = values
+        [value] = deque(values, maxlen=1)
         return value
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -470,7 +503,7 @@ class _Distinct(Reducer):
 
     def _by_identity(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
         distinct: dict[Any, Any] = {}
-        for value in _flatten(values):
+        for value in chain.from_iterable(map(_flatten, in_batches(values))):
             for item in value.content if type(value) is _DistinctPart else (value,):
                 try:
                     distinct.setdefault(_identity(item), item)

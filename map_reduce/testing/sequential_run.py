@@ -8,6 +8,7 @@ from typing import Any
 
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
+from map_reduce.reducers import Reducer, as_reducer
 from map_reduce.testing.input_records import InputRecord, read_records
 from map_reduce.util.ordering import in_order
 
@@ -17,7 +18,7 @@ SHOWN_MAX = 5
 def sequential(
     data: Any,
     map: Callable[..., Any],
-    reduce: Callable[..., Any],
+    reduce: Callable[..., Any] | Mapping[Any, Any],
     combine: Callable[..., Any] | None = None,
     *,
     sort: bool = False,
@@ -46,12 +47,15 @@ def sequential(
 def run_loop(
     records: Iterable[InputRecord],
     map: Callable[..., Any],
-    reduce: Callable[..., Any],
+    reduce: Callable[..., Any] | Mapping[Any, Any],
     combine: Callable[..., Any] | None,
     sort: bool = False,
     sort_values: bool | Callable[[Any], Any] = False,
 ) -> dict[Any, Any]:
     """Map, group and reduce the records in this thread; see :func:`sequential`."""
+    function = as_reducer(reduce)
+    if combine is reduce and isinstance(function, Reducer):
+        combine = None  # its result is not a value that it could reduce again
     groups: dict[Any, list[Any]] = {}
     origin = None
     with providing_origins(lambda: origin):
@@ -64,7 +68,7 @@ def run_loop(
     if sort_values is not False:
         by = None if sort_values is True else sort_values
         groups = {k: in_order(values, by) for k, values in groups.items()}
-    return {k: reduce(k, groups[k]) for k in (in_order(groups) if sort else groups)}
+    return {k: function(k, groups[k]) for k in (in_order(groups) if sort else groups)}
 
 
 def describe_difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:

@@ -16,7 +16,7 @@ import os
 import re
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -54,7 +54,7 @@ class Simulated(NamedTuple):
 def simulate(
     data: Any,
     map: MapFunction,
-    reduce: ReduceFunction,
+    reduce: ReduceFunction | Mapping[Any, Any],
     combine: ReduceFunction | None = None,
     *,
     sort: bool = False,
