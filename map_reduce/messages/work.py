@@ -59,6 +59,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     ref: BlockRef | None
     form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
     packing: Literal["", "gz", "zst"] = ""  # compression of that text
+    columns: tuple[tuple[str, str], ...] = ()  # of a file of items: see writers/item_columns.py
 
 
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):

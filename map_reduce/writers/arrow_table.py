@@ -7,7 +7,7 @@ A column that a result lacks is null.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import date
 from itertools import chain
 from typing import Any
@@ -55,14 +55,31 @@ def build_table(
         ConfigError: the number of names is wrong, or pyarrow is not installed.
         OutputError: the values of a column have no common type; the message names the result.
     """
-    pa = require_pyarrow()
-    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
-
     columns = _split_into_columns("key", keys)
     for name, cells in _split_into_columns("value", values).items():
         while name in columns:
             name = f"value_{name}"
         columns[name] = cells
+    return table_of_columns(
+        columns,
+        names,
+        lambda row, reason: unwritable_error("a row of a table", keys[row], values[row], reason),
+    )
+
+
+def table_of_columns(
+    columns: dict[str, Sequence[Any]],
+    names: Sequence[str] | None,
+    row_error: Callable[[int, str], OutputError],
+) -> Any:
+    """Return a table with these columns. ``names`` and errors are as for :func:`build_table`.
+
+    Args:
+        row_error: returns the error for the number of a row that does not fit, and the reason.
+    """
+    pa = require_pyarrow()
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
+
     if names is not None:
         if isinstance(names, str) or len(names) != len(columns):
             raise ConfigError(
@@ -77,7 +94,7 @@ def build_table(
         try:
             arrays.append(_array(cells))
         except CONVERSION_ERRORS as error:
-            raise _column_type_error(name, keys, values, cells, error) from error
+            raise row_error(*_find_unfit_row(name, cells, error)) from error
     return pa.table(arrays, names=list(columns))
 
 
@@ -115,14 +132,8 @@ def _split_into_columns(name: str, cells: Sequence[Any]) -> dict[str, Sequence[A
     return {name: cells}
 
 
-def _column_type_error(
-    name: str,
-    keys: Sequence[Any],
-    values: Sequence[Any],
-    cells: Sequence[Any],
-    error: Exception,
-) -> OutputError:
-    """Return the error for the first result that does not fit with the earlier ones."""
+def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
+    """Return the number of the first cell that does not fit with the earlier ones, and why."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
     fit, unfit_from = 0, len(cells)
@@ -133,8 +144,5 @@ def _column_type_error(
             fit = half
         except CONVERSION_ERRORS as earlier:
             unfit_from, error = half, earlier
-    reason = (
-        f"column {name!r} cannot hold this value together with the earlier ones "
-        f"({shortened(str(error), 150)})"
-    )
-    return unwritable_error("a row of a table", keys[fit], values[fit], reason)
+    others = " together with the earlier ones" if fit else ""
+    return fit, f"column {name!r} cannot hold this value{others} ({shortened(str(error), 150)})"

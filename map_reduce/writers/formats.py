@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened
+from map_reduce.errors import ConfigError, OutputError, did_you_mean, shortened, shown
 from map_reduce.writers.compressors import make_compressor
 
 TEXT_FORMATS = ("jsonl", "text", "csv", "csv-raw", "lines")
@@ -56,4 +56,11 @@ def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputEr
     return OutputError(
         f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
         'from reduce, or save the results in another format; "pickle" accepts nearly any type'
+    )
+
+
+def unwritable_item_error(target: str, item: Any, reason: str, advice: str) -> OutputError:
+    """Return the error for an item of a pipeline that cannot be written in a format."""
+    return OutputError(
+        f"an item cannot be written as {target}: {reason}. It is {shown(item, 100)}. {advice}"
     )

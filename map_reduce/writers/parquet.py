@@ -7,7 +7,7 @@ all files of a folder get the same columns, as readers expect.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -39,23 +39,45 @@ def write_parquet(path: Path, tables: Callable[[], Iterable[Any]]) -> None:
         _write(path, (_cast_table(table, schema) for table in tables()), schema)
 
 
-def align_schemas(paths: Sequence[Path]) -> None:
-    """Give all these files the same columns. Raises as :func:`write_parquet`."""
-    require_pyarrow()
+def align_schemas(
+    paths: Sequence[Path],
+    names: Mapping[Path, Sequence[str | None]] | None = None,
+    order: Sequence[str] = (),
+) -> None:
+    """Give all these files the same columns. Raises as :func:`write_parquet`.
+
+    Args:
+        names: for each file, new names for its columns; None leaves a column out.
+        order: all names, in the order that the columns should have.
+    """
+    pa = require_pyarrow()
     from pyarrow import parquet
 
-    schemas = {path: parquet.read_schema(path) for path in paths}
+    def renamed(table: Any, path: Path) -> Any:
+        if names is None:
+            return table
+        kept = {at: name for at, name in enumerate(names[path]) if name is not None}
+        return table.select([*kept]).rename_columns([*kept.values()])
+
+    written = {path: parquet.read_schema(path) for path in paths}
+    schemas = {
+        path: file_schema if names is None else renamed(file_schema.empty_table(), path).schema
+        for path, file_schema in written.items()
+    }
     filled = {
         file_schema for path, file_schema in schemas.items() if parquet.read_metadata(path).num_rows
     }
-    schema = _unify_schemas(filled or {*schemas.values()}) if schemas else None
+    schema = _unify_schemas(filled or {*schemas.values()}) if schemas else pa.schema([])
+    if order:
+        schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
-        if file_schema == schema:
+        if file_schema == written[path] == schema:
             continue
         temporary = path.with_name(f".{path.name}.parquet.unfinished")
         try:
             with parquet.ParquetFile(path) as file:
-                _write(temporary, (_cast_table(table, schema) for table in _groups(file)), schema)
+                tables = (_cast_table(renamed(table, path), schema) for table in _groups(file))
+                _write(temporary, tables, schema)
             temporary.replace(path)
         finally:
             temporary.unlink(missing_ok=True)
@@ -92,8 +114,8 @@ def _unify_schemas(schemas: set[Any]) -> Any:
 def _schema_error(name: str, error: Exception) -> OutputError:
     return OutputError(
         f"the results do not fit in common columns: column {name!r} cannot hold all of its values "
-        f"({shortened(str(error), 200)}). Return values of one type from reduce, or save the "
-        "results in another format"
+        f"({shortened(str(error), 200)}). Return values of one type, or save the results "
+        "in another format"
     )
 
 

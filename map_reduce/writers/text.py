@@ -8,7 +8,7 @@ Two places use these formats: reduce tasks, if a job was started with ``save_as`
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from map_reduce.writers.formats import unwritable_error
@@ -71,19 +71,34 @@ class _EchoFile:
         return text
 
 
-def _looks_like_formula(text: str) -> bool:
+def looks_like_formula(text: str) -> bool:
     """Whether a spreadsheet could take the text for a formula."""
     return text.lstrip()[:1] in _FORMULA_STARTS and not re.fullmatch(_HARMLESS, text)
 
 
-def _csv(*, raw: bool = False) -> LineFormat:
-    import csv  # both late: few jobs write CSV
+def csv_row_formatter(
+    also_quoted: str = "", *, quote_all: bool = False
+) -> Callable[[Iterable[Any]], str]:
+    """Return a function that writes cells as a row of CSV, with its line end.
 
-    from map_reduce.writers.values import UNKNOWN, to_scalar
+    Args:
+        also_quoted: more characters for which a cell gets quotes.
+        quote_all: give all cells quotes.
+    """
+    import csv  # late: few jobs write CSV
 
     # The csv module quotes text with these characters. They include semicolons and tabs, because in
     # some countries spreadsheets take them for the ends of columns.
-    write = csv.writer(_EchoFile(), lineterminator=_QUOTED_CHARACTERS).writerow
+    end = _QUOTED_CHARACTERS + also_quoted
+    quoting: Any = csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL
+    write = csv.writer(_EchoFile(), lineterminator=end, quoting=quoting).writerow
+    return lambda cells: str(write(cells)).removesuffix(end) + "\n"
+
+
+def _csv(*, raw: bool = False) -> LineFormat:
+    from map_reduce.writers.values import UNKNOWN, to_scalar  # late: few jobs write CSV
+
+    format_row = csv_row_formatter()
 
     def line(key: Any, value: Any) -> str:
         row = [*_columns(key), *_columns(value)]
@@ -98,10 +113,9 @@ def _csv(*, raw: bool = False) -> LineFormat:
                         "a row of CSV", key, value, f"a column cannot be a {kind}"
                     )
                 column = plain
-            if not raw and isinstance(column, str) and _looks_like_formula(column):
+            if not raw and isinstance(column, str) and looks_like_formula(column):
                 row[at] = f"'{column}"
-        written: Any = write(row)
-        return str(written).removesuffix(_QUOTED_CHARACTERS) + "\n"
+        return format_row(row)
 
     return line
 

@@ -34,11 +34,16 @@ _SHORT_FLOATS = ("float32", "float16")
 """Types of NumPy with fewer digits than Python's float."""
 
 
-_CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
+_CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)":')
 """A key of a JSON object that may not have been a str."""
 
 
-def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any], str]:
+_JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
+
+
+def json_encoder(
+    fallback: Callable[[Any], Any] | None = None, *, compact: bool = False
+) -> Callable[[Any], str]:
     """Return a function that writes a value as JSON, on one line and valid for all readers.
 
     NaN and infinity become null, as in JavaScript and pandas, and keys of objects become text.
@@ -47,6 +52,7 @@ def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any]
 
     Args:
         fallback: returns a replacement for a value that cannot be converted.
+        compact: write no spaces after commas and colons.
 
     The returned function raises TypeError, ValueError or RecursionError if a value cannot be
     converted.
@@ -58,7 +64,11 @@ def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any]
             raise ValueError("the json module cannot write all digits of a Decimal")
         return converted
 
-    encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=plain).encode
+    separators = (",", ":") if compact else (", ", ": ")
+    encoder = json.JSONEncoder(
+        ensure_ascii=False, allow_nan=False, default=plain, separators=separators
+    )
+    encode = encoder.encode
     decode = json.JSONDecoder(object_pairs_hook=_json_object).decode
 
     def to_json(value: Any) -> str:
@@ -71,7 +81,7 @@ def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any]
             try:
                 text = encode(converted)
             except ValueError:
-                text = _encode_with_decimals(converted, encode)
+                text = _encode_with_decimals(converted, encoder)
         if not text.isascii():
             return _SURROGATES.sub(lambda half: f"\\u{ord(half[0]):04x}", text)
         return text
@@ -79,15 +89,34 @@ def json_encoder(fallback: Callable[[Any], Any] | None = None) -> Callable[[Any]
     return to_json
 
 
-def _encode_with_decimals(plain: Any, encode: Callable[[Any], str]) -> str:
+def is_plain_json(value: Any) -> bool:
+    """Whether a value has only JSON's own types and tuples, no subclasses, and only str as keys.
+
+    All libraries for JSON agree on the meaning of such a value. Raises RecursionError if it
+    contains itself.
+    """
+    kind = type(value)
+    if kind is dict:
+        for key, item in value.items():
+            if type(key) is not str or not (type(item) in _JSON_SCALARS or is_plain_json(item)):
+                return False
+        return True
+    if kind is list or kind is tuple:
+        return _JSON_SCALARS.issuperset(map(type, value)) or all(map(is_plain_json, value))
+    return kind in _JSON_SCALARS
+
+
+def _encode_with_decimals(plain: Any, encoder: json.JSONEncoder) -> str:
     """Write a value of :func:`_to_plain`, which can contain Decimals."""
+    encode, comma, colon = encoder.encode, encoder.item_separator, encoder.key_separator
     if isinstance(plain, dict):
         items = (
-            f"{encode(name)}: {_encode_with_decimals(item, encode)}" for name, item in plain.items()
+            f"{encode(name)}{colon}{_encode_with_decimals(item, encoder)}"
+            for name, item in plain.items()
         )
-        return f"{{{', '.join(items)}}}"
+        return f"{{{comma.join(items)}}}"
     if isinstance(plain, list):
-        return f"[{', '.join(_encode_with_decimals(item, encode) for item in plain)}]"
+        return f"[{comma.join(_encode_with_decimals(item, encoder) for item in plain)}]"
     return _digits(plain) if isinstance(plain, decimal.Decimal) else encode(plain)
 
 

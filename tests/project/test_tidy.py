@@ -42,6 +42,7 @@ LAYERS = [
     {"session"},
     {"engines"},
     {"client"},
+    {"pipeline"},
     {"mrjob", "testing"},
     {"cli", "simulation"},
     {"__init__", "__main__"},

@@ -118,9 +118,16 @@ def _write_by_key(
 
 
 def save_task_files(
-    parts: Iterable[OutputPart], destination: Destination, format: str, access: Session
+    parts: Iterable[OutputPart],
+    destination: Destination,
+    format: str,
+    access: Session,
+    align: Callable[[list[Path]], None] | None = None,
 ) -> list[Any]:
     """Fetch each part into its own file; the parts are already in this format.
+
+    ``align`` gives the fetched files the same columns; by default only Parquet files get them. It
+    has to replace a file to change it, because the file can be a hard link.
 
     Raises:
         OutputError: a file cannot be written.
@@ -130,7 +137,10 @@ def save_task_files(
     with destination:
         try:
             written: Iterable[tuple[str, Path]] = _fetch_parts(parts, destination, format, access)
-            if format == "parquet":  # each task knows only the columns of its own results
+            if align is not None:
+                written = [*written]
+                align([path for _, path in written])
+            elif format == "parquet":  # each task knows only the columns of its own results
                 written = _align_columns([*written])
             for name, _ in written:
                 destination.complete(name)

@@ -14,7 +14,7 @@ outcome itself. More go to a file as they are made.
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -225,26 +225,20 @@ class TableWriter(ResultWriter):
 
     def finish(self) -> OutputPart:
         """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
-        from map_reduce.writers.arrow_table import build_table  # late: few jobs need it
-        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
-
         pickled_part = super().finish()
 
-        def tables() -> Iterator[Any]:
+        def batches() -> Iterator[Any]:
             with (
                 io.BytesIO(pickled_part.inline)
                 if pickled_part.ref is None
                 else open(self._path, "rb") as file
             ):
                 while file.tell() < size:
-                    yield build_table(*load(file, "the results"))
+                    yield load(file, "the results")
 
         size = self.bytes
         path = self._path.with_name(f"{self._path.name}.parquet")
-        try:
-            write_parquet(path, tables)
-        except MapReduceError as error:
-            raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
+        self._write_parquet(path, batches)
         self.bytes = path.stat().st_size
         path.replace(self._path)
         if self.bytes <= INLINE_BYTES_MAX:
@@ -257,6 +251,16 @@ class TableWriter(ResultWriter):
                 digest.update(data)
         ref = BlockRef("", self.bytes, digest.digest())
         return OutputPart(pickled_part.records, b"", ref, "parquet")
+
+    def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
+        """Write the file. ``batches`` yields all results, as lists of keys and of values."""
+        from map_reduce.writers.arrow_table import build_table  # late: few jobs need it
+        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
+
+        try:
+            write_parquet(path, lambda: (build_table(*batch) for batch in batches()))
+        except MapReduceError as error:
+            raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
 
 
 def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:

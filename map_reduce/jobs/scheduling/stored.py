@@ -205,7 +205,8 @@ def _decoded(payload: bytes, kind: type[T]) -> T:
 
 def part_bytes(part: OutputPart) -> int:
     """The size of an output part in a message, with some reserve."""
-    return 200 + len(part.inline)
+    columns = sum(len(side) + len(field.encode()) + 8 for side, field in part.columns)
+    return 200 + len(part.inline) + columns
 
 
 def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:

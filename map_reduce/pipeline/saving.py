@@ -1,0 +1,77 @@
+"""Saves the files that the tasks of a pipeline have written (``pipeline/tasks/files.py``).
+
+A task knows only the columns of its own items. So a CSV or Parquet file is written again here if
+other files have other columns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from map_reduce.client.results.publishing import Destination
+from map_reduce.client.results.save import save_task_files
+from map_reduce.messages import OutputPart
+from map_reduce.pipeline.tasks.files import open_file_output
+from map_reduce.session.cluster import Session
+from map_reduce.writers.formats import split_format
+from map_reduce.writers.item_columns import name_columns
+
+
+def save_parts(
+    parts: Iterable[OutputPart], destination: Destination, format: str, access: Session
+) -> list[Any]:
+    """Fetch each part that has items into its own file, and return the paths or addresses in order.
+
+    Without any items there is one empty file. All files get the same columns.
+
+    Raises:
+        OutputError: a file cannot be written, or a column of Parquet has no common type.
+        ClusterError: no node that answers has a part.
+        Exception: any exception that ``parts`` raises.
+    """
+    filled: list[OutputPart] = []
+
+    def parts_to_fetch() -> Iterator[OutputPart]:
+        for part in parts:
+            if part.records:
+                filled.append(part)
+                yield part
+        if not filled:
+            yield _empty_part(format)
+
+    def align(paths: list[Path]) -> None:
+        if len(paths) > 1:
+            _align_columns(paths, filled)
+
+    has_columns = split_format(format)[0] in ("csv", "csv-raw", "parquet")
+    return save_task_files(
+        parts_to_fetch(), destination, format, access, align if has_columns else None
+    )
+
+
+def _empty_part(format: str) -> OutputPart:
+    import tempfile  # late: most pipelines have items
+
+    with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
+        _, writer = open_file_output(format, Path(folder) / "part", digests=False)
+        with closing(writer):
+            return writer.finish()
+
+
+def _align_columns(paths: Sequence[Path], parts: Sequence[OutputPart]) -> None:
+    names = name_columns(column for part in parts for column in part.columns)
+    files = dict(zip(paths, parts, strict=True))
+    if parts[0].form == "parquet":
+        from map_reduce.writers.parquet import align_schemas  # late: few pipelines need it
+
+        new_names = {path: [*map(names.get, part.columns)] for path, part in files.items()}
+        align_schemas(paths, new_names, [*names.values()])
+        return
+    from map_reduce.pipeline.csv_files import rewrite_csv  # late: it imports csv
+
+    for path, part in files.items():
+        if part.columns != tuple(names):
+            rewrite_csv(path, part, names, digests=False)

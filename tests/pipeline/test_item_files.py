@@ -1,0 +1,245 @@
+"""Items become files, and the readers of inputs give them back."""
+
+import csv
+import random
+import shutil
+from contextlib import closing
+from datetime import date
+from decimal import Decimal
+from itertools import pairwise
+from types import SimpleNamespace
+
+import msgspec
+import pyarrow.parquet as pq
+import pytest
+
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.file_splits import plan_file_splits
+from map_reduce.client.results.destinations import open_destination
+from map_reduce.errors import OutputError
+from map_reduce.execution.batches import read_batches
+from map_reduce.files import Csv, Files, JsonLines, Parquet
+from map_reduce.jobs.scheduling.stored import part_bytes
+from map_reduce.messages import OutputPart
+from map_reduce.messages.identifiers import new_digest
+from map_reduce.pipeline.saving import save_parts
+from map_reduce.pipeline.tasks.files import open_file_output
+from map_reduce.writers.items import check_item_format, items_to_table
+
+READERS = {"jsonl": JsonLines, "csv": Csv, "csv-raw": Csv, "parquet": Parquet}
+TEXT_FORMATS = ["jsonl", "csv", "csv-raw", "lines", "text"]
+FORMATS = [*TEXT_FORMATS, "parquet", "jsonl.gz", "csv.gz", "csv.zst", "lines.zst"]
+TABLE_FORMATS = ["csv", "csv.gz", "csv-raw.zst", "parquet"]
+
+
+def write_part(items, format, path, batch):
+    """Do what a task and its node do."""
+    encode, writer = open_file_output(format, path, digests=True)
+    with closing(writer):
+        for item in items:
+            writer.values.append(encode(item))
+            writer.keys.append(None)
+            if len(writer.keys) == batch:
+                writer.flush()
+        part = writer.finish()
+    assert path.exists() == (part.ref is not None)
+    if part.ref is not None:
+        digest = new_digest()
+        digest.update(path.read_bytes())
+        assert part.ref == type(part.ref)("", path.stat().st_size, digest.digest())
+        part = msgspec.structs.replace(part, ref=msgspec.structs.replace(part.ref, name=str(path)))
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(part), type=OutputPart)
+
+
+def link(ref, path):
+    path.unlink()
+    path.hardlink_to(ref.name)
+
+
+@pytest.fixture
+def save(tmp_path):
+    def save(format, *tasks, batch=1000):
+        check_item_format(format)
+        shutil.rmtree(tmp_path / "out", ignore_errors=True)
+        parts = [
+            write_part(items, format, tmp_path / f"task-{number}", batch)
+            for number, items in enumerate(tasks)
+        ]
+        blocks = {path: path.read_bytes() for path in tmp_path.glob("task-*")}
+        access = SimpleNamespace(blocks=SimpleNamespace(fetch=link))
+        paths = save_parts(iter(parts), open_destination(tmp_path / "out"), format, access)
+        assert sorted((tmp_path / "out").iterdir()) == paths
+        assert blocks == {path: path.read_bytes() for path in blocks}
+        return paths
+
+    return save
+
+
+def read(format, paths):
+    source = READERS.get(format.partition(".")[0], Files)(*paths)
+    splits = plan_file_splits(describe_input(source), 2).splits
+    return [
+        value for split in splits for batch in read_batches(split, None) for value in batch.values
+    ]
+
+
+def cells(format, rows):
+    """The names and values in order, as the format's reader gives them."""
+    if format == "parquet":
+        return [[*row.items()] for row in rows]
+    return [[(name, "" if v is None else str(v)) for name, v in row.items()] for row in rows]
+
+
+def many_rows(count):
+    numbers = random.Random(1)
+    return [{"id": at, "text": numbers.randbytes(40).hex()} for at in range(count)]
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("tasks", [[], [[], []]])
+def test_no_items_give_one_empty_file(save, format, tasks):
+    paths = save(format, *tasks)
+    assert len(paths) == 1
+    assert read(format, paths) == []
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_files_keep_the_order_and_are_not_written_again(save, format, tmp_path):
+    items = many_rows(3000)
+    if format.startswith(("lines", "text")):
+        items = [row["text"] for row in items]
+    elif format.startswith("csv"):
+        items = [{**row, "id": str(row["id"])} for row in items]
+    paths = save(format, items[:2990], [], items[2990:])
+    assert len(paths) == 2
+    assert read(format, paths) == items
+    assert paths[0].samefile(tmp_path / "task-0")
+
+
+@pytest.mark.parametrize("format", TABLE_FORMATS)
+@pytest.mark.parametrize("count", [2, 2500])
+def test_columns_grow_within_and_between_tasks(save, format, count):
+    tasks = [[*many_rows(count), {"z": "x" * 200_000, "id": 1}], [{}], [{"a": 1.5, "id": 2}]]
+    paths = save(format, *tasks, batch=count)
+    names = ["id", "text", "z", "a"]
+    rows = [{name: row.get(name) for name in names} for task in tasks for row in task]
+    if format != "parquet":
+        rows.remove(dict.fromkeys(names))  # Csv leaves out empty rows
+    assert cells(format, read(format, paths)) == cells(format, rows)
+
+
+@pytest.mark.parametrize("format", ["csv", "parquet"])
+@pytest.mark.parametrize("batch", [1, 10])
+@pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_sides_of_a_join_keep_their_names(save, format, batch, cuts, order):
+    items = [(None, {"id": 1}), ({"id": 2}, None), ({"id": 3, "a": 4}, {"b": 5, "id": 6})][::order]
+    rows = [
+        {"id": None, "a": None, "id_right": 1, "b": None},
+        {"id": 2, "a": None, "id_right": None, "b": None},
+        {"id": 3, "a": 4, "id_right": 6, "b": 5},
+    ][::order]
+    table = items_to_table(items).to_pylist()
+    assert table == rows
+    paths = save(format, *(items[a:b] for a, b in pairwise([0, *cuts, 3])), batch=batch)
+    assert cells(format, read(format, paths)) == cells(format, table)
+
+
+HOSTILE = [
+    *("a,b", "a;b", "a|b", "a\tb", "a:b", "a^b", 'a"b', '"', "a\nb", "a\rb", "1,5"),
+    *("a, b", "a;b;c;d", "[{", '{"a": 1}', "<html>", "sep=;", "é😀", "a\\", "(a", "=1", "#a"),
+]
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("text", HOSTILE)
+@pytest.mark.parametrize("format", ["csv-raw", "jsonl"])
+def test_hostile_cells_and_names(save, format, text):
+    for names in (["v"], [text], ["v", "w"], [text, "w"], ["v", text], [text, f"x{text}"]):
+        for count in (1, 5):
+            items = [dict.fromkeys(names, f"{text}{'x' * at}y") for at in range(count)]
+            assert read(format, save(format, items)) == items
+
+
+@pytest.mark.parametrize("text", [*HOSTILE, "", " ", " a ", "\ufeffa", "\n", "a\r\nb"])
+def test_cells_survive_a_new_header(save, text):
+    paths = save("csv-raw", [{"a": text}], [{"a": text, "b": "1"}])
+    with open(paths[0], newline="", encoding="utf-8") as file:
+        assert [*csv.reader(file)] == [["a", "b"], [text, ""]]
+    assert read("csv-raw", paths[1:]) == [{"a": text.replace("\r\n", "\n"), "b": "1"}]
+
+
+def test_the_text_of_csv(save):
+    item = {
+        "=a": "=1",
+        "b": -1,
+        "c": [1, {"d": None}],
+        "e": Decimal("-1.10"),
+        "f": date(2024, 1, 2),
+    }
+    rest = ',-1,"[1, {""d"": null}]",-1.10,2024-01-02\n'
+    assert save("csv", [item])[0].read_text() == f'"\'=a","b","c","e","f"\n\'=1{rest}'
+    assert save("csv-raw", [item])[0].read_text() == f'"=a","b","c","e","f"\n=1{rest}'
+    assert save("csv", ["", None, "a"])[0].read_text() == 'value\n""\n""\na\n'
+
+
+def test_the_size_of_a_part_includes_its_columns(tmp_path):
+    part = write_part([{f"größe {at}": at for at in range(300)}], "csv", tmp_path / "part", 1)
+    assert part_bytes(part) >= len(msgspec.msgpack.encode(part))
+
+
+def test_lines(save):
+    items = ["", " a\t", "\u2028\x0b", 1, 2.5, Decimal("1.0"), ""]
+    assert read("lines", save("lines", items)) == [*map(str, items)]
+
+
+def test_parquet_files_get_common_types(save):
+    paths = save("parquet", [{"a": 1, "b": None}], [{"a": 1.5, "b": [date(2024, 1, 2)]}])
+    assert pq.read_schema(paths[0]) == pq.read_schema(paths[1])
+    assert read("parquet", paths) == [{"a": 1, "b": None}, {"a": 1.5, "b": [date(2024, 1, 2)]}]
+
+
+@pytest.mark.parametrize(("tasks", "batch"), [([[1, "a"]], 9), ([[1, "a"]], 1), ([[1], ["a"]], 9)])
+def test_a_column_of_parquet_has_one_type(save, tasks, batch, tmp_path):
+    with pytest.raises(OutputError, match="column 'value' cannot hold"):
+        save("parquet", *tasks, batch=batch)
+    assert not [*tmp_path.glob("out/*")]
+
+
+@pytest.mark.parametrize("format", ["jsonl", "csv", "parquet"])
+def test_later_changes_to_an_item_do_not_reach_the_file(save, format):
+    def items():
+        item = {"a": [1]}
+        yield item
+        item["a"].append(2)
+
+    assert read(format, save(format, items())) == [{"a": "[1]" if format == "csv" else [1]}]
+
+
+def circle():
+    item = {"bad": []}
+    item["bad"].append(item)
+    return item
+
+
+@pytest.mark.parametrize(
+    ("format", "item"),
+    [
+        *(
+            (format, item)
+            for format in ("jsonl", "csv", "parquet", "lines")
+            for item in ({"bad": object()}, circle(), {1: 1, "1": 2})
+        ),
+        *(("lines", item) for item in ("a\nb", "a\r", None, b"a", ["a"])),
+        ("jsonl", {"bad": b"a"}),
+        ("csv", {"bad": b"a"}),
+        ("parquet", {"bad": 2**70}),
+        ("parquet", {"bad": [1, "a"]}),
+    ],
+)
+def test_an_unwritable_item_leaves_no_trace(format, item, tmp_path):
+    encode, writer = open_file_output(format, tmp_path / "part", digests=False)
+    with closing(writer):
+        with pytest.raises(OutputError, match=r"an item cannot be written as .* It is .*map\(\)"):
+            encode(item)
+        assert writer.finish() == write_part([], format, tmp_path / "other", 1)
