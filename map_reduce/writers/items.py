@@ -144,7 +144,26 @@ def item_to_table_row(item: Any) -> ItemRow:
 
 
 def _always_fits(cell: Any) -> bool:
-    return type(cell) in _TABLE_SCALARS or (type(cell) is int and cell.bit_length() < 64)
+    """Whether a copied cell needs no trial with pyarrow, which is slow."""
+    return type(cell) in _TABLE_SCALARS or _fits_nested(cell)
+
+
+def _fits_nested(value: Any) -> bool:
+    """Whether a value is certain to fit even inside a list or a dict."""
+    kind = type(value)
+    if kind is int:
+        return bool(value.bit_length() < 64)
+    if kind is str:
+        return bool(value.isascii() or value.isprintable())  # half a surrogate pair is neither
+    if kind is dict:
+        return all(
+            type(key) is str and _fits_nested(key) and _fits_nested(item)
+            for key, item in value.items()
+        )
+    if kind is list:
+        kinds = set(map(type, value))
+        return len(kinds) <= 1 and kinds <= {str, int, float} and all(map(_fits_nested, value))
+    return kind in _TABLE_SCALARS
 
 
 def _copy_row(item: Any) -> ItemRow:

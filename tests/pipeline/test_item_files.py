@@ -235,6 +235,9 @@ def circle():
         ("csv", {"bad": b"a"}),
         ("parquet", {"bad": 2**70}),
         ("parquet", {"bad": [1, "a"]}),
+        ("parquet", {"bad": ["\ud83d"]}),
+        ("parquet", {"bad": {"a": [2**70]}}),
+        ("parquet", {"bad": {1: 2}}),
     ],
 )
 def test_an_unwritable_item_leaves_no_trace(format, item, tmp_path):
