@@ -8,7 +8,8 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -57,7 +58,8 @@ def rewrite_csv(
     try:
         writer.add(0, encode_lines([header]))
         with long_fields():
-            rows = ColumnUnion(part.columns).select(_read_rows(path, part.packing), names)
+            below_header = islice(_read_rows(path, part.packing), 1, None)
+            rows = ColumnUnion(part.columns).select(below_header, names)
             while lines := [*map(format_row, islice(rows, BATCH_ROWS))]:
                 writer.add(len(lines), encode_lines(lines))
                 writer.flush()
@@ -71,12 +73,18 @@ def rewrite_csv(
     return rewritten
 
 
-def _read_rows(path: Path, packing: str) -> Iterator[list[str]]:
-    """Yield the rows below the header. Unlike the reader of inputs, this leaves out none."""
+def read_csv_header(path: Path, packing: str) -> list[str]:
+    """Return the names of the columns of a file that a task has written."""
+    with long_fields(), closing(_read_rows(path, packing)) as rows:
+        return next(rows)
+
+
+def _read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
+    """Yield the header and the rows. Unlike the reader of inputs, this leaves out none."""
     with open(path, "rb") as file:
         data = _unpack(file, packing)
         with io.TextIOWrapper(data, "utf-8", "surrogateescape", newline="") as text:
-            yield from islice(csv.reader(text), 1, None)
+            yield from csv.reader(text)
 
 
 def _unpack(file: Any, packing: str) -> Any:

@@ -11,13 +11,15 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.results.save import save_task_files
 from map_reduce.messages import OutputPart
 from map_reduce.pipeline.tasks.files import open_file_output
 from map_reduce.session.cluster import Session
 from map_reduce.writers.formats import split_format
-from map_reduce.writers.item_columns import name_columns
+from map_reduce.writers.item_columns import columns_of_names, name_columns
 
 
 def save_parts(
@@ -62,8 +64,8 @@ def _empty_part(format: str) -> OutputPart:
 
 
 def _align_columns(paths: Sequence[Path], parts: Sequence[OutputPart]) -> None:
-    names = name_columns(column for part in parts for column in part.columns)
-    files = dict(zip(paths, parts, strict=True))
+    files = {path: _with_columns(part, path) for path, part in zip(paths, parts, strict=True)}
+    names = name_columns(column for part in files.values() for column in part.columns)
     if parts[0].form == "parquet":
         from map_reduce.writers.parquet import align_schemas  # late: few pipelines need it
 
@@ -75,3 +77,17 @@ def _align_columns(paths: Sequence[Path], parts: Sequence[OutputPart]) -> None:
     for path, part in files.items():
         if part.columns != tuple(names):
             rewrite_csv(path, part, names, digests=False)
+
+
+def _with_columns(part: OutputPart, path: Path) -> OutputPart:
+    if part.columns:
+        return part
+    if part.form == "parquet":
+        from pyarrow import parquet
+
+        names = parquet.read_schema(path).names
+    else:
+        from map_reduce.pipeline.csv_files import read_csv_header  # late: it imports csv
+
+        names = read_csv_header(path, part.packing)
+    return replace(part, columns=columns_of_names(names))

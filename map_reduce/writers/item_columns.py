@@ -21,7 +21,7 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce.writers.formats import unwritable_item_error
-from map_reduce.writers.text import encode_lines
+from map_reduce.writers.text import encode_lines, looks_like_formula
 
 ItemColumn = tuple[str, str]
 """A side and a field."""
@@ -147,6 +147,21 @@ def name_columns(columns: Iterable[ItemColumn]) -> dict[ItemColumn, str]:
             name += "_right"
         names[column] = name
     return names
+
+
+def columns_to_report(columns: Iterable[ItemColumn]) -> tuple[ItemColumn, ...]:
+    """Return the columns for a task's part, or none if the names in its file say the same.
+
+    Parts are kept in the job's records, which have little room.
+    """
+    columns = tuple(columns)
+    is_plain = all(side == _LEFT and not looks_like_formula(field) for side, field in columns)
+    return () if is_plain else columns
+
+
+def columns_of_names(names: Iterable[str]) -> tuple[ItemColumn, ...]:
+    """Return the columns of a file whose part reports none."""
+    return tuple((_LEFT, name) for name in names)
 
 
 def _side(column: ItemColumn) -> str:

@@ -184,8 +184,15 @@ def test_the_text_of_csv(save):
 
 
 def test_the_size_of_a_part_includes_its_columns(tmp_path):
-    part = write_part([{f"größe {at}": at for at in range(300)}], "csv", tmp_path / "part", 1)
+    row = {f"größe {at}": at for at in range(300)}
+    assert write_part([row], "csv", tmp_path / "plain", 1).columns == ()
+    part = write_part([(row, row)], "csv", tmp_path / "joined", 1)
     assert part_bytes(part) >= len(msgspec.msgpack.encode(part))
+
+
+def test_names_that_look_like_formulas_keep_their_columns(save):
+    paths = save("csv", [{"=a": 1}], [{"b": 2, "=a": 3}])
+    assert read("csv", paths) == [{"'=a": "1", "b": ""}, {"'=a": "3", "b": "2"}]
 
 
 def test_lines(save):

@@ -13,7 +13,13 @@ from map_reduce.execution.reduce.output_writer import ResultWriter, TableWriter,
 from map_reduce.messages.work import OutputPart
 from map_reduce.writers import items
 from map_reduce.writers.formats import split_format
-from map_reduce.writers.item_columns import EMPTY_COLUMN, ColumnUnion, ItemColumn, name_columns
+from map_reduce.writers.item_columns import (
+    EMPTY_COLUMN,
+    ColumnUnion,
+    ItemColumn,
+    columns_to_report,
+    name_columns,
+)
 from map_reduce.writers.text import encode_lines
 
 
@@ -83,7 +89,7 @@ class _CsvWriter(TextWriter):
     def finish(self) -> OutputPart:
         part = replace(super().finish(), columns=self._union.columns)
         if part.columns == self._header:
-            return part
+            return replace(part, columns=columns_to_report(part.columns))
         from map_reduce.pipeline.csv_files import rewrite_csv  # late: it imports csv
 
         if part.ref is None:
@@ -93,7 +99,7 @@ class _CsvWriter(TextWriter):
         self.bytes = self._path.stat().st_size
         if part.ref is None:
             self._path.unlink()
-        return replace(part, columns=tuple(names))
+        return replace(part, columns=columns_to_report(names))
 
 
 class _ParquetWriter(TableWriter):
@@ -113,4 +119,5 @@ class _ParquetWriter(TableWriter):
         write_parquet(path, lambda: (items.rows_to_table(rows, union) for _, rows in batches()))
 
     def finish(self) -> OutputPart:
-        return replace(super().finish(), columns=tuple(name_columns(self._union.columns)))
+        part = super().finish()
+        return replace(part, columns=columns_to_report(name_columns(self._union.columns)))
