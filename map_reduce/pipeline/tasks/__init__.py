@@ -1,1 +1,1 @@
-"""The part of a pipeline that runs in worker processes: it turns a plan into functions for tasks."""
+"""The parts of pipelines that run in worker processes."""
