@@ -153,6 +153,27 @@ class Options(msgspec.Struct, frozen=True):
         return self.on_bad_record if isinstance(self.on_bad_record, Skip) else None
 
 
+def check_options(options: object) -> Options:
+    """Return the options of a job. Raises ConfigError if they are something else."""
+    if not isinstance(options, Options):
+        raise ConfigError(f"options is {shown(options)}; {_options_advice(options)}")
+    return options
+
+
+def check_combiner(reduce: object, combine: object) -> None:
+    """Raise FunctionError if ``combine`` is a ready-made reducer that cannot serve ``reduce``."""
+    if combine is None or combine is reduce:
+        return
+    from map_reduce.reducers import Reducer  # late: few jobs have such a combiner
+
+    if isinstance(combine, Reducer) and not combine.plain:
+        raise FunctionError(
+            f"{combine!r} cannot be the combiner of another reduce function, which could not "
+            "distinguish combined values from values of map. Pass it as reduce: it combines by "
+            "itself"
+        )
+
+
 def _options_advice(options: object) -> str:
     """Return advice on what to write instead."""
     names = Options.__struct_fields__
@@ -202,8 +223,7 @@ class Job(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.save_as:
             check_format(self.save_as, TASK_FORMATS)
-        if not isinstance(self.options, Options):
-            raise ConfigError(f"options is {shown(self.options)}; {_options_advice(self.options)}")
+        check_options(self.options)
         if type(self.sort_values) is not bool and not callable(self.sort_values):
             raise ConfigError(
                 f"sort_values is {self.sort_values!r}; it can be True, False, or a function that "
@@ -225,15 +245,7 @@ class Job(msgspec.Struct, frozen=True):
                 raise FunctionError(
                     f"{role} must be a function, not {type(function).__name__} ({shown(function)})"
                 )
-        if self.combine is not None and self.combine is not self.reduce:
-            from map_reduce.reducers import Reducer  # late: few jobs have such a combiner
-
-            if isinstance(self.combine, Reducer) and not self.combine.plain:
-                raise FunctionError(
-                    f"{self.combine!r} cannot be the combiner of another reduce function, which "
-                    "could not distinguish combined values from values of map. Pass it as reduce: "
-                    "it combines by itself"
-                )
+        check_combiner(self.reduce, self.combine)
         if not self.name:
             name = getattr(self.map, "__qualname__", type(self.map).__name__)
             force_setattr(self, "name", name)

@@ -245,7 +245,7 @@ class ServerInterface:
     ) -> Pipeline[InValue]: ...
 
     @overload
-    def read(  # type: ignore[overload-overlap]  # a mapping is also an iterable of its keys
+    def read(
         self,
         data: JobHandle[InKey, InValue] | Mapping[InKey, InValue],
         *,
@@ -262,9 +262,6 @@ class ServerInterface:
     def read(
         self, data: Iterable[InValue], *, options: Options | None = None
     ) -> Pipeline[InValue]: ...
-
-    @overload
-    def read(self, data: Mixed, *, options: Options | None = None) -> Pipeline[Any]: ...
 
     def read(self, data: Any, *, options: Options | None = None) -> Pipeline[Any]:
         """Return a :class:`Pipeline` of the records of an input. Nothing is read until it runs.

@@ -46,7 +46,7 @@ from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.map.task import MappedSplit, MapPhase
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce.output_writer import create_result_writer
+from map_reduce.execution.reduce.output_writer import ResultWriter, create_result_writer
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.key_errors import KeyMethodFailure, to_key_failure
 from map_reduce.execution.shuffle.memory import MemoryGauge, SpillGauge, spill_threshold

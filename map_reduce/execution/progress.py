@@ -25,7 +25,7 @@ SPLIT_GAIN_MIN = 2
 
 
 RecordPlace = tuple[str, str, int]
-"""Where a record comes from: its file or "", what is counted there, such as "line", and its number."""
+"""Where a record comes from: its file or "", the unit there, such as "line", and its number."""
 
 
 class BatchProgress(NamedTuple):

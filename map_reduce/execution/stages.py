@@ -45,7 +45,7 @@ class StagedFunctions:
         """Return the functions of an attempt. Raises UserCodeFailure or MapReduceError."""
         raise NotImplementedError
 
-    def __call__(self, step: int, arguments: tuple[Any, ...]) -> Any:
+    def __call__(self, step: int, arguments: Any) -> Any:
         """Call the user's function of a step, to replay a call that has failed."""
         raise NotImplementedError
 

@@ -57,8 +57,8 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """(key, result) pairs that other jobs have made: pickled ([keys], [values]), one after another,
     inline or in a block of another job.
 
-    With a ``first_index``, they are the items of a pipeline, numbered from there: each pair, or each
-    value if there are no keys or if the keys are the items' origins (``has_origins``).
+    With a ``first_index``, they are the items of a pipeline, numbered from there: each pair, or
+    each value if there are no keys or if the keys are the items' origins (``has_origins``).
     """
 
     inline: bytes

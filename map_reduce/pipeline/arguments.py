@@ -72,8 +72,8 @@ def check_key(method: str, key: Any) -> ItemKey:
     if isinstance(key, list | tuple) and key and all(isinstance(n, str | int) for n in key):
         return tuple(key)
     raise FunctionError(
-        f"the key of {method} is {shown(key)}; it can be a function, the name of a column, or a list "
-        "of names"
+        f"the key of {method} is {shown(key)}; it can be a function, the name of a column, or a "
+        "list of names"
     )
 
 
@@ -92,7 +92,7 @@ def merge_options(one: Options, other: Options) -> Options:
             merged[name] = value
         elif value not in (merged[name], defaults[name]):
             raise ConfigError(
-                f"one input has {name}={merged[name]!s} and the other {name}={value!s}, but options "
-                "hold for a whole pipeline; give both the same value"
+                f"one input has {name}={merged[name]!s} and the other {name}={value!s}, but "
+                "options hold for a whole pipeline; give both the same value"
             )
     return Options(**merged)

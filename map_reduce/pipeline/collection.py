@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, over
 from map_reduce import reducers
 from map_reduce.client.inputs.describe import list_inputs
 from map_reduce.errors import BadKeyError, ConfigError, did_you_mean, shown
-from map_reduce.job import Job, Options
+from map_reduce.job import Options, check_combiner, check_options
 from map_reduce.pipeline import explain, plan, steps
 from map_reduce.pipeline.arguments import (
     check_count,
@@ -49,12 +49,12 @@ KeyOf = Callable[[U], Any] | Columns
 """A function that returns an item's key, or the columns that are its key."""
 
 BEST_ITEMS_MAX = 100_000
-"""For up to this many first items of a sort, each task keeps its best ones, and nothing is sorted."""
+"""For up to this many first items of a sort, each task only keeps its best ones."""
 
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
     """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
-    options = Job(len, len, options=Options() if options is None else options).options  # type: ignore[arg-type]
+    options = Options() if options is None else check_options(options)
     if isinstance(data, Pipeline):
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
     sources = tuple(map(runner.open_source, list_inputs(data)))
@@ -198,7 +198,8 @@ class Pipeline(Generic[T_co]):
         """
         name = name_call("reduce_by_key", reduce)
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
-        Job(reduce, reduce, combine)  # checks that the combiner suits it
+        if combine is not None:
+            check_combiner(reduce, check_function("combine", combine))
         return self._then(steps.ReduceStep, name, reduce, combine)
 
     def distinct(self, key: KeyOf[T_co] | None = None) -> Pipeline[T_co]:
@@ -322,7 +323,7 @@ class Pipeline(Generic[T_co]):
         return preview.take_first(self._runner, planned, self._options, count)
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
-        """Return the ``n`` largest items, the largest first. Of equal ones, the first comes first."""
+        """Return the ``n`` largest items, the largest first; equal ones in their order."""
         count, by = check_count("top", n), check_key("top", key)
         action = steps.Step(name_call("top", count, by), find_user_line(), ())
         return self._best(self._step, action, count, by, reverse=True) if count else []
@@ -355,7 +356,8 @@ class Pipeline(Generic[T_co]):
         *,
         storage_options: Mapping[str, Any] | None = None,
     ) -> list[Any]:
-        """Write the items, in order, into files ``part-00000…`` of a folder, and return their paths.
+        """Write the items, in order, into files ``part-00000…`` of a folder, and return their
+        paths.
 
         The workers write the files. These get their names when all are complete.
 
@@ -396,13 +398,13 @@ class Pipeline(Generic[T_co]):
     def _then(
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
     ) -> Pipeline[Any]:
-        """Return the pipeline with one more step. It also takes the items of ``other``, if given."""
+        """Return the pipeline with one more step, which can also take the items of ``other``."""
         inputs, options = [self._step], self._options
         if other is not ...:
             if not isinstance(other, Pipeline) or other._runner.access is not self._runner.access:
                 raise ConfigError(
-                    f"{name} needs a pipeline of the same ServerInterface, not {shown(other)}; make "
-                    "one with server.read(data)"
+                    f"{name} needs a pipeline of the same ServerInterface, not {shown(other)}; "
+                    "make one with server.read(data)"
                 )
             inputs.append(other._step)
             options = merge_options(options, other._options)

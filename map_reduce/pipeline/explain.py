@@ -20,7 +20,9 @@ class PlanText(str):
 def describe_steps(last: steps.Step) -> str:
     """List the steps of a pipeline. A step names its inputs, unless it takes the one above it."""
     ordered = steps.in_running_order(last)
-    names = {step: step.name for step in ordered if isinstance(step, steps.ReadStep)}
+    names: dict[steps.Step, str] = {
+        step: step.name for step in ordered if isinstance(step, steps.ReadStep)
+    }
     others = (step for step in ordered if step not in names)
     numbers = {step: number for number, step in enumerate(others, 1)}
     names |= {step: f"step {number}" for step, number in numbers.items()}

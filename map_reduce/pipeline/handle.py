@@ -34,9 +34,10 @@ PREVIEW_ITEMS_MAX = 100
 
 
 class PipelineHandle(JobControl, Generic[T]):
-    """A pipeline that was started. It is one job, with the progress, counters and ``cancel`` of any.
+    """A pipeline that was started. It is one job, with its progress, counters and ``cancel``.
 
-    It can be the input of a pipeline or a job, which then gets its items as it would those of a list.
+    It can be the input of a pipeline or a job, which then gets its items as it would those of a
+    list.
     """
 
     def __await__(self) -> Generator[Any, None, list[T]]:
@@ -90,8 +91,8 @@ class PipelineHandle(JobControl, Generic[T]):
     ) -> list[Any]:
         """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
 
-        If the pipeline was started with ``save_as``, its tasks have written the files, and ``format``
-        can be left out. Otherwise this process writes them.
+        If the pipeline was started with ``save_as``, its tasks have written the files, and
+        ``format`` can be left out. Otherwise this process writes them.
         """
         if format:
             item_formats.check_item_format(format)

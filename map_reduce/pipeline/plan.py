@@ -167,7 +167,7 @@ class FirstOfGroups(Shuffle, frozen=True):
 
 
 class SortGroups(Shuffle, frozen=True):
-    """Gives all values in the order of their keys. ``sample`` is the stage that stored the pairs."""
+    """Gives all values in the order of their keys. The stage ``sample`` has stored them."""
 
     sample: int
     reverse: bool

@@ -1,8 +1,8 @@
 """Gets the first items of a pipeline, and reads little more of its input than they need.
 
 Splitting a whole input can take minutes: its lines are counted, or its items are stored. So if a
-plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next pieces
-of a source, with more pieces than the last one. Each task stops when it has enough items.
+plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next
+pieces of a source, with more pieces than the last one. Each task stops when it has enough items.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class PipelineRunner:
         name: str,
         stored: Sequence[StoredInput] = (),
     ) -> PipelineHandle[Any]:
-        """Submit a plan with described inputs. The ``stored`` ones are pinned until it has ended."""
+        """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
         program = PipelineProgram(plan)
         if options.backups is None:  # a second attempt would call functions twice

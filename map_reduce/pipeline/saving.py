@@ -8,18 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.client.results.publishing import Destination
-from map_reduce.client.results.save import save_task_files
+from map_reduce.client.results.save import part_name, save_error, save_task_files
 from map_reduce.messages import OutputPart
-from map_reduce.pipeline.tasks.files import open_file_output
+from map_reduce.pipeline.tasks.files import item_encoder, open_file_writer
 from map_reduce.session.cluster import Session
 from map_reduce.writers.formats import split_format
 from map_reduce.writers.item_columns import columns_of_names, name_columns
+
+ITEMS_AT_A_TIME = 1 << 12
 
 
 def save_parts(
@@ -54,11 +57,32 @@ def save_parts(
     )
 
 
+def save_items(items: Iterable[Any], destination: Destination, format: str) -> list[Any]:
+    """Write items that this process has into one file, as a task would. Raises OutputError."""
+    encode, name = item_encoder(format), part_name(0, format)
+    with destination:
+        path = destination.new(name)
+        try:
+            with closing(open_file_writer(format, path, digests=False)) as writer:
+                encoded = map(encode, items)
+                while values := list(islice(encoded, ITEMS_AT_A_TIME)):
+                    writer.values += values
+                    writer.keys += [None] * len(values)
+                    writer.flush()
+                part = writer.finish()
+            if part.ref is None:
+                path.write_bytes(part.inline)
+            destination.complete(name)
+        except OSError as error:
+            raise save_error(destination, error) from error
+        return destination.publish()
+
+
 def _empty_part(format: str) -> OutputPart:
     import tempfile  # late: most pipelines have items
 
     with tempfile.TemporaryDirectory(prefix="map-reduce-results-") as folder:
-        _, writer = open_file_output(format, Path(folder) / "part", digests=False)
+        writer = open_file_writer(format, Path(folder) / "part", digests=False)
         with closing(writer):
             return writer.finish()
 

@@ -29,8 +29,8 @@ NAME_CHARACTERS_MAX = 60
 class PipelineSource:
     """One input of a pipeline.
 
-    An iterator or a pipe can be read only once. So the first run stores it as a dataset, which later
-    runs read. The items that a preview has taken from an iterator are kept until then.
+    An iterator or a pipe can be read only once. So the first run stores it as a dataset, which
+    later runs read. The items that a preview has taken from an iterator are kept until then.
 
     Args:
         store: stores data in the cluster.

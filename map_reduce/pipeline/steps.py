@@ -1,7 +1,7 @@
 """The steps of a pipeline as the user has written them: a graph of frozen values.
 
-Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps take
-the items of the same one, the pipeline branches there.
+Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps
+take the items of the same one, the pipeline branches there.
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class _Stdev(Reducer):
         TypeError: a value is not a real number, or Decimals are mixed with floats or fractions.
     """
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         count, denominator, total, squares, examples = _Moments(values).content()
         if "wrong" in examples:
             what = "is not a real number; let map leave it out, or return a number instead"

@@ -46,7 +46,7 @@ class _DictReducer(Reducer):
     def __reduce__(self) -> Any:
         return _DictReducer, (self.parts,)
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
+    def __call__(self, key: object, values: Iterable[Any]) -> dict[Any, Any]:
         values = as_list(values)
         results = {}
         ordered = None  # sorted once for all quantiles

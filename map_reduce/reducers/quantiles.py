@@ -44,7 +44,7 @@ class Quantile(Reducer):
     def __reduce__(self) -> Any:
         return quantile, (self.q,)
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         return self.of_sorted(key, self.sort(key, as_list(values)))
 
     def sort(self, key: Any, values: list[Any]) -> list[Any]:

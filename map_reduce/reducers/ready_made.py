@@ -82,7 +82,7 @@ class Reducer:
     def __reduce__(self) -> Any:
         return named, (self.name,)
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         """The result for a key.
 
         Raises:
@@ -241,7 +241,7 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
 class _Adding(Reducer):
     """The common code of sums and means."""
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         total = _widen_floats(_add_up_all(values))
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
@@ -323,7 +323,7 @@ class _Mean(_Adding):
 class _Count(Reducer):
     """The number of a key's values. Each value is replaced by 1 before grouping."""
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> int:
+    def __call__(self, key: object, values: Iterable[Any]) -> int:
         return sum(value.content if type(value) is _CountPart else 1 for value in values)
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -339,7 +339,7 @@ class _Extreme(Reducer):
 
     plain = True
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         values = _flatten(values)
         kinds = set(map(type, values))
         if len(kinds) > 1 or not kinds <= PLAIN:
@@ -408,7 +408,7 @@ class _Top(Reducer):
     def __reduce__(self) -> Any:
         return _Top, (self.name, self.k, self.key)
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> list[Any]:
+    def __call__(self, key: object, values: Iterable[Any]) -> list[Any]:
         best: list[Any] = []
         for batch in in_batches(values, max(BATCH_SIZE, 4 * self.k)):
             best = self._best(key, best + batch)
@@ -460,7 +460,7 @@ class _First(Reducer):
 
     plain = True
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         return next(iter(values))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -472,7 +472,7 @@ class _Last(Reducer):
 
     plain = True
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         [value] = deque(values, maxlen=1)
         return value
 
@@ -485,7 +485,7 @@ class _Collect(Reducer):
 
     combines = False
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> list[Any]:
+    def __call__(self, key: object, values: Iterable[Any]) -> list[Any]:
         return list(values)
 
 
@@ -498,7 +498,7 @@ class _Distinct(Reducer):
         TypeError: a value cannot be hashed, or its class compares instances only by identity.
     """
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Any:
+    def __call__(self, key: object, values: Iterable[Any]) -> Any:
         return list(self._by_identity(key, values).values())
 
     def _by_identity(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
@@ -523,7 +523,7 @@ class _CountDistinct(_Distinct):
     All different values are kept in memory until they are counted.
     """
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> int:
+    def __call__(self, key: object, values: Iterable[Any]) -> int:
         return len(self._by_identity(key, values))
 
 

@@ -23,7 +23,7 @@ from map_reduce.jobs.scheduling.stored import part_bytes
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.pipeline.saving import save_parts
-from map_reduce.pipeline.tasks.files import open_file_output
+from map_reduce.pipeline.tasks.files import item_encoder, open_file_writer
 from map_reduce.writers.items import check_item_format, items_to_table
 
 READERS = {"jsonl": JsonLines, "csv": Csv, "csv-raw": Csv, "parquet": Parquet}
@@ -34,7 +34,7 @@ TABLE_FORMATS = ["csv", "csv.gz", "csv-raw.zst", "parquet"]
 
 def write_part(items, format, path, batch):
     """Do what a task and its node do."""
-    encode, writer = open_file_output(format, path, digests=True)
+    encode, writer = item_encoder(format), open_file_writer(format, path, digests=True)
     with closing(writer):
         for item in items:
             writer.values.append(encode(item))
@@ -248,7 +248,8 @@ def circle():
     ],
 )
 def test_an_unwritable_item_leaves_no_trace(format, item, tmp_path):
-    encode, writer = open_file_output(format, tmp_path / "part", digests=False)
+    encode = item_encoder(format)
+    writer = open_file_writer(format, tmp_path / "part", digests=False)
     with closing(writer):
         with pytest.raises(OutputError, match=r"an item cannot be written as .* It is .*map\(\)"):
             encode(item)

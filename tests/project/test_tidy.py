@@ -49,6 +49,9 @@ LAYERS = [
 ]
 """A package can import only from the layers before its own. ``simulation`` is not installed."""
 
+FACADE = "client/server_interface.py"
+"""Its place is fixed, but it also offers the pipelines that stand on the rest of the client."""
+
 PUBLIC_MODULES = {"counters", "errors", "files", "job", "maps"}
 
 PURE = ("messages", "ring", "blocks", "records", "jobs")
@@ -159,6 +162,8 @@ def test_packages_import_only_from_lower_layers():
     for path in MODULES:
         own = layer_of(path)
         for name in set(all_imports(path)) & KNOWN:
+            if name_of(path) == FACADE and name.startswith("map_reduce.pipeline"):
+                continue
             root, *below = name.split(".")
             target = [*below, "__init__"][0] if root == "map_reduce" else root
             if target != own and height[target] >= height[own]:

@@ -74,7 +74,7 @@ def save(
                 _compress(path, packing)
                 destination.complete(name)
         except OSError as error:
-            raise _save_error(destination, error) from error
+            raise save_error(destination, error) from error
         return destination.publish()
 
 
@@ -86,7 +86,7 @@ def _write_by_part(
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is written when it is asked for."""
     for number, part in enumerate(parts):
-        name = _part_name(number, format)
+        name = part_name(number, format)
         path = destination.new(name)
         with open(path, "wb") as file:
             for pairs in part:
@@ -145,7 +145,7 @@ def save_task_files(
             for name, _ in written:
                 destination.complete(name)
         except OSError as error:
-            raise _save_error(destination, error) from error
+            raise save_error(destination, error) from error
         return destination.publish()
 
 
@@ -154,7 +154,7 @@ def _fetch_parts(
 ) -> Iterator[tuple[str, Path]]:
     """Yield the names and files. Each file is fetched when it is asked for."""
     for number, part in enumerate(parts):
-        name = _part_name(number, format)
+        name = part_name(number, format)
         path = destination.new(name)
         _fetch_part(part, path, access)
         yield name, path
@@ -180,7 +180,7 @@ def _take_ownership(path: Path) -> None:
             shutil.copyfileobj(original, copy)
 
 
-def _save_error(destination: Destination, error: OSError) -> OutputError:
+def save_error(destination: Destination, error: OSError) -> OutputError:
     return OutputError(f"cannot save results in {destination}: {error.strerror or error}")
 
 
@@ -207,7 +207,7 @@ def _suffix(format: str) -> str:
     return ".".join(filter(None, (_SUFFIXES.get(form, form), packing)))
 
 
-def _part_name(number: int, format: str) -> str:
+def part_name(number: int, format: str) -> str:
     return f"part-{number:05}.{_suffix(format)}"
 
 

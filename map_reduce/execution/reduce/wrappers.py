@@ -129,7 +129,7 @@ def reduce_failure(
 ) -> UserCodeFailure:
     """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
     where = f"key {format_value(key)}"
-    call = None if values is None else (key, values)
+    call: tuple[Any, Any] | None = None if values is None else (key, values)
     if isinstance(original, StepFailure):
         step, call, original = (
             original.label,

@@ -152,7 +152,7 @@ class Journal:
         """Return the ends of the stages that are done, each with its block. Raises ClusterError."""
         ends = []
         for ref in self.state.stages:
-            ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))  # noqa: PERF401  it yields
+            ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))
         return ends
 
     def begin_stage(self, stage: int) -> None:

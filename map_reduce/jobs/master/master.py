@@ -60,8 +60,8 @@ from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.stages import StageSequence
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd, parts_from
 from map_reduce.jobs.scheduling.task_report import describe_tasks
-from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.jobs.scheduling.tasks import StageTasks
+from map_reduce.jobs.steps import Steps, ThreadGroup
 from map_reduce.messages import (
     CUT_OFF,
     Answer,

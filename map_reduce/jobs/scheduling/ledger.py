@@ -25,9 +25,9 @@ from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
     FinalTask,
-    StageTasks,
     MapTask,
     ReduceTask,
+    StageTasks,
     StoredOutput,
     Task,
     WholeTask,

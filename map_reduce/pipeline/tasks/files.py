@@ -23,28 +23,29 @@ from map_reduce.writers.item_columns import (
 from map_reduce.writers.text import encode_lines
 
 
-def open_file_output(
-    format: str, path: Path, *, digests: bool
-) -> tuple[Callable[[Any], Any], ResultWriter]:
-    """Return a function that encodes an item, and the writer for the encoded items.
+def item_encoder(format: str) -> Callable[[Any], Any]:
+    """Return the function that encodes an item for a file. It raises OutputError if it cannot."""
+    form, _ = split_format(format)
+    if form == "jsonl":
+        return items.json_item_encoder()
+    if form in ("csv", "csv-raw"):
+        return items.csv_item_encoder(raw=form == "csv-raw")
+    return items.item_to_table_row if form == "parquet" else items.item_to_line
 
-    The function raises OutputError if an item cannot be written, and does not change the writer.
-    Append what it returns to the writer's ``values``, and None to its ``keys``. For Parquet, the
-    writer's ``finish`` raises OutputError if the values of a column have no common type.
 
-    Args:
-        format: one that ``check_item_format`` accepts.
-        path, digests: as for :class:`ResultWriter`.
+def open_file_writer(format: str, path: Path, *, digests: bool) -> ResultWriter:
+    """Return the writer whose values are encoded items. Its keys are not written.
+
+    For Parquet, its ``finish`` raises OutputError if the values of a column have no common type.
     """
     form, packing = cast("tuple[OutputFormat, OutputCompression]", split_format(format))
     if form == "jsonl":
-        return items.json_item_encoder(), _JsonWriter(path, form, packing, digests=digests)
+        return _JsonWriter(path, form, packing, digests=digests)
     if form in ("csv", "csv-raw"):
-        encode = items.csv_item_encoder(raw=form == "csv-raw")
-        return encode, _CsvWriter(path, form, packing, digests=digests)
+        return _CsvWriter(path, form, packing, digests=digests)
     if form == "parquet":
-        return items.item_to_table_row, _ParquetWriter(path)
-    return items.item_to_line, TextWriter(path, "lines", packing, digests=digests)
+        return _ParquetWriter(path)
+    return TextWriter(path, "lines", packing, digests=digests)
 
 
 class _JsonWriter(TextWriter):

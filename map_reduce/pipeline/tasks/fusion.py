@@ -62,7 +62,7 @@ def transform(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
         try:
             result = function(item)
         except BaseException as error:
-            raise StepFailure(label, item, error) from None
+            raise StepFailure(label, item, error) from error
         return rest_one(result)
 
     def many(items: list[Any]) -> ItemPairs:
@@ -70,7 +70,7 @@ def transform(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
         try:
             results = [function(item) for item in remaining]
         except BaseException as error:
-            raise StepFailure(label, _last_taken(items, remaining), error) from None
+            raise StepFailure(label, _last_taken(items, remaining), error) from error
         return rest_many(results)
 
     return Chain(one, many, rest.end)
@@ -85,7 +85,7 @@ def select(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
             if not function(item):
                 return []
         except BaseException as error:
-            raise StepFailure(label, item, error) from None
+            raise StepFailure(label, item, error) from error
         return rest_one(item)
 
     def many(items: list[Any]) -> ItemPairs:
@@ -93,7 +93,7 @@ def select(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
         try:
             kept = [item for item in remaining if function(item)]
         except BaseException as error:
-            raise StepFailure(label, _last_taken(items, remaining), error) from None
+            raise StepFailure(label, _last_taken(items, remaining), error) from error
         return rest_many(kept)
 
     return Chain(one, many, rest.end)
@@ -111,7 +111,7 @@ def expand(function: ItemFunction, label: StepLabel, rest: Chain) -> Chain:
         try:
             results = function(item)
         except BaseException as error:
-            raise StepFailure(label, item, error) from None
+            raise StepFailure(label, item, error) from error
         if type(results) is list and (count := len(results)) <= ITEMS_AT_A_TIME:
             return rest_one(results[0]) if count == 1 else rest_many(results)
         return chain.from_iterable(map(rest_many, _in_lists(results, label, item)))
@@ -125,8 +125,9 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
     A generator can change an item after it has yielded it, and on a list the next step would see
     the change. So the items that it still holds wait for the next list.
     """
+    held: list[Any] = []
     try:
-        remaining, held = _iterate(results), []
+        remaining = _iterate(results)
         may_change = remaining is results
         while True:
             wanted = max(ITEMS_AT_A_TIME, 2 * len(held))
@@ -140,7 +141,7 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
     except GeneratorExit:
         raise
     except BaseException as error:
-        raise StepFailure(label, item, error) from None
+        raise StepFailure(label, item, error) from error
     yield held
 
 

@@ -1,9 +1,9 @@
 """Joins two sides: against a table that every worker has, or in the groups of a shuffle.
 
 In a shuffle, one key with many items would leave much of the work to one reduce task. So a *hot*
-key, as the samples of both sides show it, is replaced by several *cells*. Each item of the side that
-has more of them goes to one cell, in turn, and each item of the other side goes to all. So every
-pair meets exactly once. Items without a key match nothing, and are spread in the same way.
+key, as the samples of both sides show it, is replaced by several *cells*. Each item of the side
+that has more of them goes to one cell, in turn, and each item of the other side goes to all. So
+every pair meets exactly once. Items without a key match nothing, and are spread in the same way.
 """
 
 from __future__ import annotations

@@ -63,8 +63,8 @@ def _no_column_error(item: Any, name: str | int) -> Exception:
     names = [str(known) for row in rows if isinstance(row, Mapping) for known in row]
     if not names:
         return TypeError(
-            f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}. Give a "
-            "function as the key, or read a table with Csv(…), JsonLines(…) or Parquet(…)"
+            f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}. Give "
+            "a function as the key, or read a table with Csv(…), JsonLines(…) or Parquet(…)"
         )
     listed = shortened(", ".join(names))
     return KeyError(f"no column {name!r}{did_you_mean(str(name), names)}; the columns are {listed}")

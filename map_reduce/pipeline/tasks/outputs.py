@@ -125,7 +125,7 @@ class CountingWriter(ResultWriter):
 
 
 class BestWriter(ItemWriter):
-    """Writes the ``count`` values, which are (key, item) pairs, that come first in a stable sort."""
+    """Writes the ``count`` values, (key, item) pairs, that come first in a stable sort."""
 
     def __init__(self, path: Path, count: int, reverse: bool, *, digests: bool = True) -> None:
         super().__init__(path, digests=digests)

@@ -32,7 +32,7 @@ class PipelineProgram(StagedFunctions):
             self._stage = _StageProgram(task.stage, self.plan.stages[task.stage - 1])
         return self._stage.for_task(task)
 
-    def __call__(self, step: int, arguments: tuple[Any, ...]) -> Any:
+    def __call__(self, step: int, arguments: Any) -> Any:
         labelled = next(part for part in list_parts(self.plan) if part.label.number == step)
         return _function_to_replay(labelled)(*arguments)
 
@@ -51,7 +51,7 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
         return joins.join_key_function(getattr(part, "key", None))
     if isinstance(part, plan.KeyItems):
         return key_function(part.key)
-    function: Callable[..., Any] = part.reduce if isinstance(part, plan.Output) else part.function
+    function: Callable[..., Any] = part.function if hasattr(part, "function") else part.reduce
     return function
 
 
@@ -183,7 +183,7 @@ class _StageProgram:
         return joins.make_router(operation, hot, task.partitions)
 
     def _once(self, stage: int, read: Callable[[], _Value]) -> _Value:
-        """Return what ``read`` makes of the output of a stage or, for 0, of this stage's samples."""
+        """Return what ``read`` makes of the output of a stage or, for 0, of the samples."""
         if stage not in self._side_values:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]

@@ -1,8 +1,8 @@
 """Sorts the items of a pipeline, stably, by any keys that have an order.
 
 The shuffle groups equal keys, and keeps their items in order. That is a stable sort if keys have
-hashes, and if keys that tie are equal, as numbers, texts and times do. Any other key is wrapped with
-the position of its item, so that no two of them tie.
+hashes, and if keys that tie are equal, as numbers, texts and times do. Any other key is wrapped
+with the position of its item, so that no two of them tie.
 """
 
 from __future__ import annotations
@@ -104,7 +104,8 @@ def in_order_of_input(key: Any, items: list[Any]) -> Iterable[Any]:
 
 def in_reverse_order(key: Any, items: list[Any]) -> Iterable[Any]:
     """The reduce function of a sort whose whole output is reversed afterwards."""
-    return reversed(items)
+    backwards: Iterable[Any] = reversed(items)
+    return backwards
 
 
 def find_bounds(sample: Path, partitions: int) -> list[Any]:
