@@ -178,7 +178,7 @@ def origin() -> Origin:
     if place is None:
         raise UserCodeError(
             "origin() works only inside map; if reduce needs the origin, let map return it with "
-            "the value"
+            "the value. In a pipeline, call it in a step before any map_batches or group_by"
         )
     return place
 

@@ -11,7 +11,7 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast, overload
 
@@ -241,13 +241,18 @@ class ServerInterface:
 
     @overload
     def read(
-        self, data: Files[Any, InValue], *, options: Options | None = None
+        self,
+        data: Files[Any, InValue] | Sequence[Files[Any, InValue]] | Sequence[Pipeline[InValue]],
+        *,
+        options: Options | None = None,
     ) -> Pipeline[InValue]: ...
 
     @overload
     def read(
         self,
-        data: JobHandle[InKey, InValue] | Mapping[InKey, InValue],
+        data: JobHandle[InKey, InValue]
+        | Sequence[JobHandle[InKey, InValue]]
+        | Mapping[InKey, InValue],
         *,
         options: Options | None = None,
     ) -> Pipeline[tuple[InKey, InValue]]: ...
@@ -268,7 +273,7 @@ class ServerInterface:
 
         Args:
             data: any input of :meth:`startup`. The items are its lines, rows or items; of a mapping
-                or a job, its (key, value) pairs.
+                or a job, its (key, value) pairs. A list of pipelines gives the items of all.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
         return collection.read(self._pipelines(), data, options)

@@ -143,7 +143,9 @@ def run_attempt(
         release_frames(error)
         kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
         headline = "MemoryError: the task's data does not fit in memory"
-        failed = UserCodeFailure(kind, "", headline, error).failed(attempt, node, advice)
+        too_large = UserCodeFailure(kind, "", headline, error)
+        too_large.name_step(functions.step)
+        failed = too_large.failed(attempt, node, advice)
     except OSError as error:
         text = (
             f"cannot read or write a file of the task: {error}\n  {format_attempt(node, attempt)}"
@@ -195,6 +197,8 @@ class _Attempt:
         try:
             return self._run_with_skipping()
         except (UnsortableKeys, KeyMethodFailure) as failure:
+            if self._functions.step is not None:  # no step of a pipeline is called again
+                raise
             origins_text = describe_key_origins(
                 self._work, self._local, self._functions, failure.keys
             )
@@ -276,7 +280,7 @@ class _Attempt:
         if functions.open_writer is not None:
             return self._map_only(work, functions.open_writer(self._output, self._local.digests))
         if functions.bounds is not None:
-            ranges = RangePartitioner(functions.bounds)
+            ranges = RangePartitioner(functions.bounds())
         elif functions.sorts:
             ranges = RangePartitioner.loaded(work.bounds)
         with self._spiller(work.partitions, ranges) as spiller:

@@ -23,6 +23,7 @@ from types import NoneType
 from typing import Any, NamedTuple
 
 from map_reduce.errors import (
+    BadRecordsError,
     CombineError,
     CounterError,
     FunctionError,
@@ -107,7 +108,7 @@ class UserCodeFailure(Exception):
 
     def name_step(self, step: StepLabel | None) -> None:
         """Say in which step of a pipeline this has happened, unless that is known already."""
-        if step is not None and self.step is None:
+        if step is not None and self.step is None and self.kind is not BadRecordsError:
             detail = self.where.removeprefix("in reduce, ").removeprefix("from map, ")
             self.step, self.where = step, f"in {step.text}{', ' if detail else ''}{detail}"
 

@@ -32,7 +32,7 @@ class LoadedFunctions(NamedTuple):
 
     Attributes:
         sorts: whether results are sorted by key.
-        bounds: the keys that cut the ranges, if the attempt's order does not have them.
+        bounds: returns the keys that cut the ranges, if the attempt's order does not have them.
         step: the step that takes the pairs of map, for messages.
         open_writer: creates the writer of the task's results, from a path and whether its digest is
             needed. A map task that has one shuffles nothing, and writes its pairs there.
@@ -44,7 +44,7 @@ class LoadedFunctions(NamedTuple):
     reduce: Callable[[Any, list[Any]], Any]
     combine: Callable[[Any, list[Any]], Any] | None
     sorts: bool = False
-    bounds: list[Any] | None = None
+    bounds: Callable[[], list[Any]] | None = None
     step: StepLabel | None = None
     open_writer: Callable[[Path, bool], ResultWriter] | None = None
     limit: int | None = None

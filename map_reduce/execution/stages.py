@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker, RecordPlace
+from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord
+from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
@@ -27,6 +28,7 @@ class StageTask(NamedTuple):
         is_keyed: whether its records have keys of their own, as those of a mapping do.
         outputs, samples: the files with its side inputs, by the stage that has made them.
         locate: returns the place of the record that is being mapped.
+        note_step: in an attempt that traces crashes, it is called before each call of a step.
     """
 
     stage: int
@@ -36,6 +38,25 @@ class StageTask(NamedTuple):
     outputs: Mapping[int, Path]
     samples: Mapping[int, Path]
     locate: Callable[[], RecordPlace]
+    note_step: Callable[[StepLabel], None] | None = None
+
+
+class StepTracer:
+    """Adds the running step to the note of the current record or key, which outlives a crash."""
+
+    def __init__(self, note: TraceRecord, phase: str) -> None:
+        self._note = note
+        self._phase = phase
+        self._position, self._where, self._record = -1, "", ""
+
+    def __call__(self, phase: str, position: int, where: str, record: str) -> None:
+        self._position, self._where, self._record = position, where, record
+        self._note(phase, position, where, record)
+
+    def note_step(self, step: StepLabel) -> None:
+        """Note that the function of this step is called next."""
+        where = f"{self._where or 'the last batch of its task'}, in {step.text}"
+        self._note(self._phase, self._position, where, self._record)
 
 
 class StagedFunctions:
@@ -71,4 +92,7 @@ def select_functions(
         samples={side.stage: path for side, path in sides if side.is_sample},
         locate=lambda: tracker.locate(),
     )
+    if order.careful and tracker.note is not None:
+        tracker.note = tracer = StepTracer(tracker.note, "reduce" if task.input is None else "map")
+        task = task._replace(note_step=tracer.note_step)
     return functions.map.for_task(task)

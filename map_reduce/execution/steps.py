@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from map_reduce.execution.error_text import user_frames
+
 
 class StepLabel(NamedTuple):
     """Identifies a function of a pipeline.
@@ -32,3 +34,15 @@ class StepFailure(Exception):
         self.label = label
         self.item = item
         self.error = error
+
+    @property
+    def hint(self) -> str:
+        """A line on how the function is called, if that call itself has failed; otherwise ""."""
+        error = self.error
+        lacks_arguments = isinstance(error, TypeError) and "required positional" in str(error)
+        if not lacks_arguments or user_frames(error.__traceback__):
+            return ""
+        return (
+            "\n  the function of a step is called with one argument, the item; for a pair, write "
+            "lambda pair: pair[0] + pair[1]"
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args, overload
@@ -57,6 +58,8 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
     options = Options() if options is None else check_options(options)
     if isinstance(data, Pipeline):
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
+    if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):
+        return functools.reduce(Pipeline.concat, (read(runner, part, options) for part in data))
     sources = tuple(map(runner.open_source, list_inputs(data)))
     name = f"read({', '.join(source.name for source in sources[:3])})"
     return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
@@ -83,10 +86,7 @@ class Pipeline(Generic[T_co]):
         return explain.describe_steps(self._step)
 
     def __reduce__(self) -> Any:
-        raise TypeError(
-            "a pipeline cannot be used inside the function of a step: use join(), or collect() it "
-            "into a list first"
-        )
+        raise TypeError("a pipeline runs only in the program that has made it")
 
     def map(self, function: Callable[[T_co], U]) -> Pipeline[U]:
         """Replace each item by ``function(item)``."""
@@ -220,7 +220,7 @@ class Pipeline(Generic[T_co]):
     def join(
         self,
         other: Pipeline[U],
-        on: KeyOf[Any] | None = None,
+        on: KeyOf[T_co | U] | None = None,
         how: Literal["inner"] = "inner",
         *,
         left_on: KeyOf[T_co] | None = None,
@@ -231,7 +231,7 @@ class Pipeline(Generic[T_co]):
     def join(
         self,
         other: Pipeline[U],
-        on: KeyOf[Any] | None = None,
+        on: KeyOf[T_co | U] | None = None,
         how: Literal["left"] = ...,
         *,
         left_on: KeyOf[T_co] | None = None,
@@ -242,7 +242,7 @@ class Pipeline(Generic[T_co]):
     def join(
         self,
         other: Pipeline[U],
-        on: KeyOf[Any] | None = None,
+        on: KeyOf[T_co | U] | None = None,
         how: Literal["right"] = ...,
         *,
         left_on: KeyOf[T_co] | None = None,
@@ -253,7 +253,7 @@ class Pipeline(Generic[T_co]):
     def join(
         self,
         other: Pipeline[U],
-        on: KeyOf[Any] | None = None,
+        on: KeyOf[T_co | U] | None = None,
         how: Literal["outer"] = ...,
         *,
         left_on: KeyOf[T_co] | None = None,
@@ -264,7 +264,7 @@ class Pipeline(Generic[T_co]):
     def join(
         self,
         other: Pipeline[U],
-        on: KeyOf[Any] | None = None,
+        on: KeyOf[T_co | U] | None = None,
         how: Literal["semi", "anti"] = ...,
         *,
         left_on: KeyOf[T_co] | None = None,

@@ -35,6 +35,10 @@ class MapItems(Operation, frozen=True):
     function: Callable[[Any], Any]
 
 
+def drop_contents(item: Any) -> None:
+    """Replaces a group that is only counted, since it can be too large to store as one item."""
+
+
 class FilterItems(Operation, frozen=True):
     function: Callable[[Any], Any]
 

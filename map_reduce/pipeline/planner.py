@@ -98,6 +98,8 @@ class _Planner:
         self, action: steps.Step, output: Output, operations: tuple[Operation, ...]
     ) -> Planned:
         flow = self._flow
+        if flow.is_fresh_group and isinstance(output, plan.CountItems):
+            flow = self._add_to_group(flow, action, plan.MapItems(plan.drop_contents))
         is_result = isinstance(output, plan.StoreItems) and self._is_last_output(flow)
         if not is_result:
             for operation in operations:

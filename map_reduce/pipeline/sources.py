@@ -132,4 +132,5 @@ def _describe(data: Any) -> str:
     if isinstance(data, StoredInput):
         return "a dataset" if isinstance(data, Dataset) else "the results of a job"
     length = f" of {len(data):,}" if isinstance(data, Sized) else ""
-    return f"a {type(data).__name__}{length}"
+    kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
+    return f"{'an' if kind[0] in 'aeioAEIO' else 'a'} {kind}{length}"

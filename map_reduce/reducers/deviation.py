@@ -151,11 +151,13 @@ class _Stdev(Reducer):
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         count, denominator, total, squares, examples = _Moments(values).content()
         if "wrong" in examples:
-            what = "is not a real number; let map leave it out, or return a number instead"
+            what = "is not a real number; leave it out, or make it a number first"
             raise self.wrong(key, examples["wrong"], what)
         as_decimal = "decimal" in examples
         if as_decimal and "other" in examples:
-            what = f"cannot be added to {shown(examples['decimal'])}; let map return one type"
+            what = (
+                f"cannot be added to {shown(examples['decimal'])}; convert all values to one type"
+            )
             raise self.wrong(key, examples["other"], what)
         if count < 2:
             return None

@@ -40,7 +40,7 @@ _INTS = frozenset((int, bool))
 
 _FLOATS = frozenset((float,))
 
-_ADVICE = "cannot be added up; let map leave it out, or return a number instead"
+_ADVICE = "cannot be added up; leave it out, or make it a number first"
 
 
 class Part:
@@ -345,7 +345,7 @@ class _Extreme(Reducer):
         if len(kinds) > 1 or not kinds <= PLAIN:
             for value in dict(zip(map(type, values), values, strict=True)).values():
                 if is_missing(value):
-                    raise self.wrong(key, value, "cannot be ordered; let map leave it out")
+                    raise self.wrong(key, value, "cannot be ordered; leave it out")
             for value in values:
                 if is_nan(value):
                     return value

@@ -37,6 +37,8 @@ STEPS_MAX = 20
 TRIALS_MAX = 2000
 """Largest number of parts that are pickled as a test."""
 
+_PUBLIC_PACKAGES = (f"{THIS_LIBRARY}.client.", f"{THIS_LIBRARY}.pipeline.")
+
 
 _Part = tuple[str, Any]  # how the parent refers to it ("uses the global 'x'"), and the part
 
@@ -52,7 +54,7 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     path: list[str] = []
     culprit, seen, trials = value, {id(value)}, 0
     while len(path) < STEPS_MAX and not (_is_too_deep(error) and _is_data(culprit)):
-        if type(culprit).__module__.startswith(f"{THIS_LIBRARY}.client."):
+        if type(culprit).__module__.startswith(_PUBLIC_PACKAGES):
             break  # its parts tell a user nothing
         for how, part in _referenced_parts(culprit):
             trials += 1
@@ -87,6 +89,8 @@ def advice_for_function(sentence: str) -> str:
             "Use the return value of its result() instead, or pass the job as the input of this "
             "one."
         )
+    if "collection.Pipeline)" in sentence or "handle.PipelineHandle)" in sentence:
+        return "Use join(), or collect the items into a list first."
     if "(a module), which has the global" in sentence:
         return "Import the names that you use, not the whole module: from … import …"
     names = sentence.rpartition("(")[2].lower()

@@ -120,10 +120,14 @@ def less(one: Any, other: Any) -> bool:
                         raise _too_deep()
                     levels.append((zip(left, right, strict=False), len(left) - len(right)))
                     break
-                if _is_less(left, right):
-                    return True
-                if _is_less(right, left):
-                    return False
+                try:
+                    if _is_less(left, right):
+                        return True
+                    if _is_less(right, left):
+                        return False
+                except IncomparableError:
+                    if not _are_equal(left, right):  # as in Python, equal elements need no order
+                        raise
             else:
                 levels.pop()
                 if otherwise:
@@ -131,6 +135,10 @@ def less(one: Any, other: Any) -> bool:
     except IncomparableError as error:
         raise IncomparableError((one, other), error.parts) from error
     return False
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    return not _is_of_library(type(one)) and bool(one == other)  # type: ignore[arg-type]
 
 
 def _is_less(one: Any, other: Any) -> bool:
@@ -147,6 +155,10 @@ def _is_less(one: Any, other: Any) -> bool:
         return bool(one < other) or (is_nan(other) and not is_nan(one))
     except TypeError as error:
         raise _incomparable(one, other) from error
+    except ValueError as error:
+        if _is_of_library(type(one)):  # type: ignore[arg-type]  # arrays give no single answer
+            raise _incomparable(one, other) from error
+        raise
 
 
 def is_missing(value: Any) -> bool:

@@ -62,6 +62,7 @@ class SplitCursor:
         self._batches = batches
         self._tracker = tracker
         self._note = note
+        self._last: tuple[Batch, int] | None = None  # the last record of the earlier batches
 
     def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
         """Yield the arguments of map for each batch: an iterator of keys, and one of values.
@@ -90,6 +91,8 @@ class SplitCursor:
             self._clear_note()
             given_back, self.bytes_in = window.leave()
             self.records += len(batch.values) - given_back
+            if len(batch.values) > given_back:
+                self._last = batch, len(batch.values) - given_back - 1
             if window.has_ended_early:
                 break
             if length_hint(keys) > given_back:
@@ -140,9 +143,10 @@ class SplitCursor:
     def step_failure(self, failed: StepFailure) -> UserCodeFailure:
         """Return the failure of a pipeline's step at the current record."""
         batch = self.batch
-        is_record = bool(batch.values) and batch.values[self._index()] is failed.item
-        detail = "" if is_record else f"; the step got {format_value(failed.item)}"
-        failure = UserCodeFailure(MapError, detail, original=failed.error)
+        item = format_value(failed.item)
+        is_record = bool(batch.values) and format_value(batch.values[self._index()]) == item
+        detail = "" if is_record else f"; the step got {item}"
+        failure = UserCodeFailure(MapError, detail + failed.hint, original=failed.error)
         return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
 
     def _failure(
@@ -152,6 +156,8 @@ class SplitCursor:
         batch, function = self.batch, "map" if step is None else step.text
         failure.step = step
         if not batch.values:
+            if step is not None and step.follows_batch and self._last is not None:
+                failure.where = f", at {self._describe_place(*self._last, step)}{failure.where}"
             failure.where = f"in {function}{failure.where}"
             if call is not None:  # the last batch of a step; an attempt can look for its bad record
                 failure.location = RecordLocation("map", -1, function, "", call)
@@ -160,14 +166,17 @@ class SplitCursor:
         record = format_value(batch.values[index])
         if step is None:
             call = record_key(self._split, batch, index), batch.values[index]
-        has_number = batch.unit if batch.path else isinstance(batch.keys, range)
-        place = f"{name}{' (counted from 0)' if has_number else ''}"
-        if step is not None and step.follows_batch:
-            place = f"the batch that ends with {place}"
+        place = self._describe_place(batch, index, step)
         failure.where = f"in {function}, at {place}: {record}{failure.where}"
         name = name if step is None else f"{name}, in {step.text}"
         failure.location = RecordLocation("map", self.position, name, record, call)
         return failure
+
+    def _describe_place(self, batch: Batch, index: int, step: StepLabel | None) -> str:
+        has_number = batch.unit if batch.path else isinstance(batch.keys, range)
+        place = describe_record(self._split, batch, index)
+        place += " (counted from 0)" if has_number else ""
+        return f"the batch that ends with {place}" if step and step.follows_batch else place
 
     def _index(self) -> int:
         return max(0, self._tracker.window.position())

@@ -130,7 +130,9 @@ def reduce_failure(
     """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
     where = f"key {format_value(key)}"
     call: tuple[Any, Any] | None = None if values is None else (key, values)
+    hint = ""
     if isinstance(original, StepFailure):
+        hint = original.hint
         step, call, original = (
             original.label,
             (original.label.number, (original.item,)),
@@ -138,9 +140,10 @@ def reduce_failure(
         )
     elif step is not None and call is not None:
         call = step.number, call
-    location = RecordLocation("reduce", key_position(key), where, "", call)
+    place = where if step is None else f"{where}, in {step.text}"
+    location = RecordLocation("reduce", key_position(key), place, "", call)
     failure = UserCodeFailure(
-        ReduceError, f"in reduce, at {where}", headline, original, location=location
+        ReduceError, f"in reduce, at {where}{hint}", headline, original, location=location
     )
     failure.name_step(step)
     return failure
@@ -155,4 +158,5 @@ def key_position(key: Any) -> int:
 def _is_same_key(known: Suspect, key: Any) -> bool:
     """Return whether this is the suspect's key, and not another with the same hash. That can only
     be checked if the key's text is the same in every process."""
-    return not are_plain([key]) or known.bad.where == sanitize_text(f"key {format_value(key)}")
+    where = sanitize_text(f"key {format_value(key)}")
+    return not are_plain([key]) or f"{known.bad.where}, in ".startswith(f"{where}, in ")

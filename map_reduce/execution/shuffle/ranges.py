@@ -12,6 +12,7 @@ from map_reduce.errors import BadKeyError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import load
+from map_reduce.execution.steps import StepLabel
 from map_reduce.util.ordering import (
     PLAIN,
     IncomparableError,
@@ -121,6 +122,15 @@ class UnsortableKeys(UserCodeFailure):
             f"{error.reason}; return keys that can be compared, such as only strings, or tuples "
             "of the same types",
         )
+
+    def name_step(self, step: StepLabel | None) -> None:
+        if step is not None:
+            first, other = map(format_value, self.keys)
+            self.step, self.where = step, f"in {step.text}"
+            self.headline = (
+                f"the keys {first} and {other} cannot be sorted: {self.error.reason}; sort by keys "
+                "that can be compared, such as a column of numbers or one of strings"
+            )
 
     @property
     def keys(self) -> tuple[Any, Any]:

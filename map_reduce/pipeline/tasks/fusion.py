@@ -11,11 +11,12 @@ that the same steps have on a list.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain, islice, repeat
 from operator import length_hint
 from typing import Any, NamedTuple
 
-from map_reduce.counters import no_final_pairs
+from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
 from map_reduce.execution.steps import StepFailure, StepLabel
@@ -170,7 +171,7 @@ def _iterate(results: Any) -> Iterator[Any]:
 
 def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: Chain) -> Chain:
     """Replace each ``size`` items by the items that the function returns for their list."""
-    run = expand(function, label, rest).one
+    run = partial(_without_origin, expand(function, label, rest).one)
     held: list[Any] = []
 
     def many(items: list[Any]) -> ItemPairs:
@@ -188,3 +189,18 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: Chain)
         yield from rest.end()
 
     return Chain(lambda item: many([item]), many, end)
+
+
+def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
+    """Return the pairs of a batch. Meanwhile ``origin()`` raises, as a batch has many records."""
+
+    def in_lists() -> Iterator[list[Any]]:
+        pairs = chain.from_iterable(map(run, [batch]))
+        while True:
+            with providing_origins(lambda: None):
+                some = list(islice(pairs, ITEMS_AT_A_TIME))
+            if not some:
+                return
+            yield some
+
+    return chain.from_iterable(in_lists())

@@ -17,6 +17,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.errors import shown
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN, canonical_form
 from map_reduce.pipeline.plan import (
@@ -64,7 +65,13 @@ def join_key_function(key: ItemKey) -> KeyFunction:
             return value
         if any(map(_is_unknown, value)) if has_columns else _is_unknown(value):
             return None
-        hash(value)
+        try:
+            hash(value)
+        except TypeError as error:
+            raise TypeError(
+                f"the key {shown(value)} cannot be used for a join: {error}; use a str, a number "
+                "or a tuple"
+            ) from None
         canonical_form(value)  # raises for a key whose copies are not equal to it
         return value
 

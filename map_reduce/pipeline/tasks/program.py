@@ -11,6 +11,7 @@ from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.stages import StagedFunctions, StageTask
+from map_reduce.execution.steps import StepLabel
 from map_reduce.pipeline import plan
 from map_reduce.pipeline.tasks import files, fusion, joins, outputs, sampling, sorting
 from map_reduce.pipeline.tasks.fusion import Chain
@@ -127,7 +128,7 @@ class _StageProgram:
         bounds = None
         if task.input is not None:
             sample = task.samples[output.sample]
-            bounds = self._once(0, partial(sorting.find_bounds, sample, task.partitions))
+            bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
 
     def _fuse_feed(self, task: StageTask, has_batches: bool) -> Chain:
@@ -143,10 +144,11 @@ class _StageProgram:
             label = operation.label
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
-                chain = fusion.in_batches(operation.function, size, label, chain)
+                function = _traced(operation.function, label, task)
+                chain = fusion.in_batches(function, size, label, chain)
             else:
                 put_before, function = self._item_function(operation, task)
-                chain = put_before(function, label, chain)
+                chain = put_before(_traced(function, label, task), label, chain)
         return chain
 
     def _item_function(
@@ -188,6 +190,20 @@ class _StageProgram:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]
         return value
+
+
+def _traced(
+    function: fusion.ItemFunction, label: StepLabel, task: StageTask
+) -> fusion.ItemFunction:
+    """Return a step's function. If the attempt traces crashes, it notes its step first."""
+    if (note_step := task.note_step) is None:
+        return function
+
+    def traced(item: Any) -> Any:
+        note_step(label)
+        return function(item)
+
+    return traced
 
 
 def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:

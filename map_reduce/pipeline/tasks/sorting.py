@@ -19,11 +19,14 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.pipeline.tasks.side_inputs import read_sample
-from map_reduce.util.ordering import less
+from map_reduce.util.ordering import IncomparableError, less
 
 
 class PositionedKey:
-    """A key of which only the order is known. Of two that tie, the lower position comes first."""
+    """A key of which only the order is known. Of two that tie, the lower position comes first.
+
+    In a shuffle each item has its own position, so that alone identifies the key.
+    """
 
     __slots__ = ("key", "position")
 
@@ -41,17 +44,40 @@ class PositionedKey:
         return self.position
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is PositionedKey and not (self < other or other < self)
+        return type(other) is PositionedKey and self.position == other.position
 
     def __lt__(self, other: Any) -> bool:
+        if type(other) is RangeBound:
+            return other > self.key
         if type(other) is not PositionedKey:
             return less(self.key, other)
+        if self.position == other.position:
+            return False
         if less(self.key, other.key):
             return True
         return self.position < other.position and not less(other.key, self.key)
 
     def __gt__(self, other: Any) -> bool:
         return other < self if type(other) is PositionedKey else less(other, self.key)
+
+
+class RangeBound:
+    """A copy of a wrapped key, at which a partition begins.
+
+    It is also compared with its original, and a key such as ``(1, object)`` has no order with that.
+    So all keys that have no order with it come after it. If there are two, their partition fails.
+    """
+
+    __slots__ = ("key",)
+
+    def __init__(self, key: Any) -> None:
+        self.key = key
+
+    def __gt__(self, key: Any) -> bool:
+        try:
+            return less(key, self.key)
+        except IncomparableError:
+            return False
 
 
 def sortable(key: Any) -> Any:
@@ -119,4 +145,5 @@ def find_bounds(sample: Path, partitions: int) -> list[Any]:
         is_wrapped = type(key) is PositionedKey
         weights[PositionedKey(key.key, number) if is_wrapped else key].append(weight)
     ordered = sorted_keys(weights)
-    return choose_bounds(ordered, [sum(weights[key]) for key in ordered], partitions)
+    bounds = choose_bounds(ordered, [sum(weights[key]) for key in ordered], partitions)
+    return [RangeBound(key.key) if type(key) is PositionedKey else key for key in bounds]

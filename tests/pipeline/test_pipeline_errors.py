@@ -1,0 +1,202 @@
+"""Errors name the step, the user's line and the record. Bad records can be left out."""
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+from map_reduce import Csv, Options, origin, reducers
+from map_reduce.errors import (
+    BadRecordsError,
+    FunctionError,
+    MapReduceError,
+    TaskTimeoutError,
+    WorkerDiedError,
+)
+
+HERE = r"at test_pipeline_errors\.py:\d+"
+
+
+def refuse_b(item):
+    if "b" in str(item).lower():
+        raise LookupError("no b")
+    return item
+
+
+def crash_at_b(item):
+    return os._exit(3) if "b" in str(item) else item
+
+
+def invert(n):
+    return 1 // n
+
+
+def allowing(count):
+    return Options(on_bad_record=f"skip:{count}")
+
+
+def error_of(pipeline, kind=MapReduceError):
+    with pytest.raises(kind) as info:
+        pipeline.collect()
+    return str(info.value)
+
+
+def after_a_branch(lines):
+    shared = lines.map(str)
+    return shared.concat(shared.map(refuse_b))
+
+
+@pytest.mark.parametrize(
+    ("step", "build"),
+    [
+        ("2, map", lambda lines: lines.map(str).map(refuse_b)),
+        ("1, filter", lambda lines: lines.filter(refuse_b)),
+        ("1, sort", lambda lines: lines.sort(refuse_b)),
+        ("1, group_by", lambda lines: lines.group_by(refuse_b)),
+        ("1, distinct", lambda lines: lines.distinct(refuse_b)),
+        ("1, join", lambda lines: lines.join(lines, on=refuse_b)),
+        ("2, map", after_a_branch),
+    ],
+)
+def test_an_error_names_step_and_line_and_can_be_replayed(read, letters, step, build):
+    handle = build(read(letters)).start()
+    with pytest.raises(LookupError) as info:
+        handle.result()
+    line = re.escape(f"at line 1 of {letters} (counted from 0): 'b'")
+    assert re.search(rf"in step {step}\(refuse_b\) {HERE}, {line}\n", str(info.value))
+    with pytest.raises(LookupError, match=r"^no b$"):
+        handle.replay()
+
+
+@pytest.mark.parametrize(("size", "last"), [(2, 1), (1000, 2)])
+def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
+    text = error_of(read(letters).map_batches(refuse_b, size=size))
+    assert f"at the batch that ends with line {last} of {letters}" in text
+    assert "the step got ['a', 'b'" in text
+
+
+def test_an_error_after_a_shuffle_names_the_key(read, letters):
+    text = error_of(read(letters).group_by(str).map(refuse_b), LookupError)
+    assert re.search(rf"in step 2, map\(refuse_b\) {HERE}, at key 'b'", text)
+    text = error_of(read({"k": 0}).reduce_by_key(lambda _, ns: 1 // ns[0]), ZeroDivisionError)
+    assert re.search(rf"in step 1, reduce_by_key\(lambda\) {HERE}, at key 'k'", text)
+
+
+def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters, tmp_path):
+    with pytest.raises(MapReduceError, match=rf"in save\('jsonl'\) {HERE}, at line 0 of "):
+        read(letters).map(lambda _: object()).save(tmp_path / "out")
+    assert not list(tmp_path.glob("out/*"))
+
+
+@pytest.mark.parametrize(
+    ("advice", "build"),
+    [
+        ("its characters would become", lambda items: items.flat_map(str)),
+        ("its keys would become", lambda items: items.flat_map(lambda n: {n: n})),
+        ("for none []", lambda items: items.flat_map(lambda n: None)),
+        ("make pairs first", lambda items: items.reduce_by_key(reducers.sum)),
+        ("with one argument", lambda items: items.map(lambda key, value: 0)),
+        ("with one argument", lambda items: items.group_by(str).map(lambda key, values: 0)),
+        ("use a tuple", lambda items: items.group_by(lambda n: [n])),
+        ("a number or a tuple", lambda items: items.join(items, on=lambda n: [n])),
+        ("has no column 'name'", lambda items: items.sort("name")),
+        ("a number first", lambda items: items.map(lambda n: (n, "1")).reduce_by_key(reducers.sum)),
+        ("return plain data", lambda items: items.map(lambda n: threading.Lock())),
+        ("before any map_batches", lambda items: items.group_by(str).map(lambda _: origin())),
+        (
+            "before any map_batches",
+            lambda items: items.map_batches(list, 1).map(lambda _: origin()),
+        ),
+    ],
+)
+def test_advice_fits_pipelines(read, advice, build):
+    text = error_of(build(read([1])))
+    assert advice in text
+    assert re.search(HERE, text)
+    assert "map returned" not in text
+
+
+def test_a_misspelt_column(read, tmp_path):
+    (tmp_path / "t.csv").write_text("city,n\nLima,1\n")
+    assert "did you mean 'city'" in error_of(read(Csv(tmp_path / "t.csv")).count_by("citty"))
+
+
+def test_a_function_that_cannot_be_sent_is_named(read):
+    other = read([1])
+    with socket.socket() as connection:
+        text = error_of(other.map(str).filter(lambda _: connection.fileno()), FunctionError)
+    assert re.search(rf"step 2, filter\(lambda\) {HERE} cannot be sent.*'connection'", text)
+    text = error_of(other.map(lambda _: other.count()), FunctionError)
+    assert "Use join()" in text
+    assert "_runner" not in text
+
+
+@pytest.mark.parametrize(
+    ("place", "build"),
+    [
+        (r"line 1 of \S+, in step 2, map", lambda lines: lines.map(str).map(crash_at_b).map(str)),
+        (r"key 'b', in step 2, map", lambda lines: lines.group_by(str).map(crash_at_b)),
+        (r"last batch of its task, in step 1, map_b", lambda lines: lines.map_batches(crash_at_b)),
+    ],
+)
+def test_a_crash_names_its_step(read, letters, place, build):
+    assert re.search(place, error_of(build(read(letters)), WorkerDiedError))
+
+
+def test_a_timeout_names_its_step(read, letters):
+    lines = read(letters, options=Options(timeout_s=0.2))
+    text = error_of(lines.map(str).map(lambda _: time.sleep(60)), TaskTimeoutError)
+    assert f"line 0 of {letters}, in step 2, map(lambda)" in text
+
+
+@pytest.mark.parametrize(
+    ("build", "result"),
+    [
+        (lambda lines: lines.map(refuse_b), ["a", "c"]),
+        (lambda lines: lines.map(crash_at_b), ["a", "c"]),
+        (lambda lines: lines.map_batches(refuse_b), ["a", "c"]),
+        (lambda lines: lines.map_batches(crash_at_b), ["a", "c"]),
+        (lambda lines: lines.sort(refuse_b), ["a", "c"]),
+        (lambda lines: lines.count_by(refuse_b), [("a", 1), ("c", 1)]),
+        (lambda lines: lines.group_by(str).map(refuse_b), [("a", ["a"]), ("c", ["c"])]),
+        (lambda lines: lines.group_by(str).map(crash_at_b), [("a", ["a"]), ("c", ["c"])]),
+        (lambda lines: lines.join(lines, left_on=refuse_b, right_on=str, how="semi"), ["a", "c"]),
+    ],
+)
+def test_a_bad_record_is_left_out_and_listed_with_its_step(read, build, result):
+    handle = build(read(["a", "b", "c"], options=allowing(1))).start()
+    assert sorted(handle.result()) == result
+    [skipped] = handle.skipped
+    assert re.match(rf"(item 1|key 'b'), in step \d, .* {HERE}$", skipped.where)
+
+
+def test_the_limit_of_bad_records_holds_for_all_stages_together(read):
+    def twice(options):
+        return read([1, 0, 2], options=options).map(invert).sort().map(invert)
+
+    assert twice(allowing(2)).collect() == [1]
+    text = error_of(twice(allowing(1)), BadRecordsError)
+    assert "in step 1, map(invert)" in text
+    assert "in step 3, map(invert)" in text
+    assert "collect()" not in text
+
+
+def test_previews_leave_bad_records_out(read):
+    numbers = read([1, 0, 2, 0, 0], options=allowing(1))
+    assert numbers.map(invert).take(2) == [1, 0]
+    assert read([1, 0, 2], options=allowing(1)).top(2, key=invert) == [1, 2]
+
+
+def test_the_command_replays_the_failed_step(read):
+    handle = read([1, 0]).sort().map(lambda n: 1 // n).start()
+    with pytest.raises(ZeroDivisionError):
+        handle.result()
+    command = [sys.executable, "-m", "map_reduce", "replay", handle.id]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert "ZeroDivisionError" in done.stderr
+    assert "1 // n" in done.stderr

@@ -1,0 +1,96 @@
+"""Joins give what two nested loops give, whether a side is broadcast or both are shuffled."""
+
+import math
+from collections import Counter
+
+import pytest
+
+from map_reduce import Options
+from map_reduce.errors import ConfigError
+
+KINDS = ["inner", "left", "right", "outer", "semi", "anti"]
+SMALL_MEMORY = Options(memory_mb_max=128)
+
+
+def nested_loops(lefts, rights, how):
+    def match(left, right):
+        return left[0] is not None and left[0] == right[0]
+
+    if how in ("semi", "anti"):
+        return [a for a in lefts if any(match(a, b) for b in rights) is (how == "semi")]
+    pairs = [(a, b) for a in lefts for b in rights if match(a, b)]
+    if how in ("left", "outer"):
+        pairs += [(a, None) for a in lefts if not any(match(a, b) for b in rights)]
+    if how in ("right", "outer"):
+        pairs += [(None, b) for b in rights if not any(match(a, b) for a in lefts)]
+    return pairs
+
+
+def same_items(one, other):
+    return Counter(map(repr, one)) == Counter(map(repr, other))
+
+
+LEFTS = [(key, f"l{n}") for n, key in enumerate([1, 1, 1.0, 2, None, math.nan, "1", 5])]
+RIGHTS = [(key, f"r{n}") for n, key in enumerate([1.0, True, 1, 3, None, math.nan, 5])]
+
+
+@pytest.mark.parametrize("how", KINDS)
+def test_each_kind(read, how):
+    for lefts, rights in [(LEFTS, RIGHTS), (RIGHTS, LEFTS), (LEFTS, []), ([], RIGHTS)]:
+        joined = read(lefts).join(read(rights), on=0, how=how)
+        assert same_items(joined, nested_loops(lefts, rights, how))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", KINDS)
+def test_each_kind_if_no_side_can_be_broadcast(read, how):
+    def padded(items):
+        padding = read(range(40), options=SMALL_MEMORY).map(lambda n: (f"{n:1000000}", ""))
+        return read(items).concat(padding)
+
+    def is_real(item):
+        return all(side is None or side[1] for side in ([item] if how in KINDS[4:] else item))
+
+    handle = padded(LEFTS).join(padded(RIGHTS), on=0, how=how).filter(is_real).start()
+    assert same_items(handle.result(), nested_loops(LEFTS, RIGHTS, how))
+    assert handle._monitor.status().progress.stages[2].items, "the shuffle was skipped"
+
+
+def test_several_columns_with_a_missing_one(read):
+    lefts = [{"a": 1, "b": 2}, {"a": 1, "b": None}]
+    rights = [{"x": 1, "y": 2}, {"x": 1, "y": None}]
+    joined = read(lefts).join(read(rights), left_on=["a", "b"], right_on=["x", "y"])
+    assert joined.collect() == [(lefts[0], rights[0])]
+
+
+def test_a_column_is_found_in_the_pairs_of_a_join(read):
+    orders, customers = read([{"c": 1}, {"c": 1}, {"c": 2}]), read([{"c": 1, "land": "PE"}])
+    counts = orders.join(customers, on="c", how="left").count_by("land")
+    assert dict(counts) == {"PE": 2, None: 1}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("key", "is_left"), [(0, True), (0, False), (None, True)])
+def test_one_key_can_have_more_rows_than_fit_in_memory(read, key, is_left):
+    many = read(range(16_000), options=SMALL_MEMORY).map(lambda n: (key, f"{n:10000}"))
+    few = read([(0, ""), (1, "")])
+    left, right = (many, few) if is_left else (few, many)
+    handle = left.join(right, on=0, how="outer").start()
+    assert handle.count() == (16_001 if key == 0 else 16_002)
+    parts = [part.records for part in handle._monitor.status().parts]
+    handle.release()
+    assert max(parts) < 12_000
+
+
+def test_wrong_arguments(read):
+    rows = read([{"a": 1}])
+    for arguments, message in [
+        ({}, "needs the key of both sides"),
+        ({"on": "a", "left_on": "a"}, "needs the key of both sides"),
+        ({"on": "a", "how": "iner"}, "did you mean 'inner'"),
+        ({"left_on": "a", "right_on": ["a", "b"]}, "different numbers of columns"),
+    ]:
+        with pytest.raises(ConfigError, match=message):
+            rows.join(rows, **arguments)
+    with pytest.raises(ConfigError, match=r"server\.read\(data\)"):
+        rows.join([{"a": 1}], on="a")

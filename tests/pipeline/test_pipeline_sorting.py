@@ -1,0 +1,87 @@
+"""``sort`` and ``top`` give what ``sorted`` gives."""
+
+import math
+from operator import itemgetter
+
+import numpy as np
+import pytest
+
+from map_reduce.errors import BadKeyError
+
+
+class Version:
+    """It has an order, but only the default hash and equality."""
+
+    def __init__(self, number):
+        self.number = number
+
+    def __lt__(self, other):
+        return self.number < other.number
+
+
+KEYS = {
+    "number": lambda n: n % 7,
+    "int or float": lambda n: n % 7 if n % 2 else float(n % 7),
+    "numpy": lambda n: np.float32(n % 7),
+    "list": lambda n: [n % 3, [n % 2]],
+    "object": lambda n: Version(n % 7),
+    "equal dicts": lambda n: (n % 7, {"a": 1}),
+    "different dicts": lambda n: (n * 7 % 600, {"a": n}),
+    "objects without order": lambda n: (n * 7 % 600, object()),
+}
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
+def test_a_sort_is_stable(read, key, reverse):
+    numbers = read(range(300)).concat(read(range(300, 600))).sort(key, reverse=reverse)
+    expected = sorted(range(600), key=key, reverse=reverse)
+    assert numbers.collect() == expected
+    assert numbers.take(100) == expected[:100]
+
+
+def test_groups_of_rows_can_be_sorted(read):
+    rows = [{"k": "b"}, {"k": "a"}]
+    assert read(rows).group_by("k").sort().collect() == [("a", rows[1:]), ("b", rows[:1])]
+
+
+def test_several_columns(read):
+    rows = [{"a": n % 2, "b": -n % 5, "n": n} for n in range(40)]
+    assert read(rows).sort(["a", "b"]).collect() == sorted(rows, key=itemgetter("a", "b"))
+
+
+def test_none_is_first_and_nan_is_last(read):
+    assert str(read([math.nan, 2, None, 1.5]).sort().collect()) == "[None, 1.5, 2, nan]"
+
+
+def test_top_keeps_ties_in_their_order(read):
+    assert read(range(9000)).top(4, key=lambda n: n % 3) == [2, 5, 8, 11]
+    assert read([1, 2]).top(5) == [2, 1]
+    assert read([]).top(5) == read([]).sort().collect() == []
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        [1, "a"],
+        [{"a": 1}, {"a": 2}],
+        [{1}, {2}],
+        [np.arange(2), np.arange(2)],
+        [(1, {"a": 1}), (1, {"a": 2})],
+    ],
+)
+def test_keys_without_an_order_are_named_with_their_step(read, keys):
+    with pytest.raises(BadKeyError, match=r"(?s)cannot be sorted.*in step 1, sort\(\) at ") as info:
+        read(keys).sort().collect()
+    assert "sort=True" not in str(info.value)
+    with pytest.raises(BadKeyError, match=r"(?s)cannot be compared.*in top\(1\) at "):
+        read(keys).top(1)
+
+
+def test_an_error_in_the_comparison_of_a_key_is_the_users(read):
+    class Broken:
+        def __lt__(self, other):
+            raise LookupError("no order today")
+
+    with pytest.raises(LookupError, match=r"(?s)no order today.*in step 1, sort\(\) at "):
+        read([Broken(), Broken()]).sort().collect()

@@ -1,0 +1,92 @@
+"""A pipeline reads every input that a job reads, as often as it runs."""
+
+import gzip
+import itertools
+import os
+import threading
+
+import pandas as pd
+import pytest
+
+from map_reduce import Csv, Files, JsonLines, Parquet, WholeFiles, origin, reducers
+from map_reduce.errors import InputError, InputMissingError, InputTypeError
+
+ROWS = [{"k": "1", "v": "a"}, {"k": "2", "v": "b"}]
+
+
+def assert_gives(pipeline, items):
+    assert pipeline.take(1) == items[:1]
+    assert pipeline.collect() == items
+    assert pipeline.count() == len(items)
+
+
+@pytest.mark.parametrize("items", [[], [None, None], [3, "a", (1, 2), {"k": [1]}]])
+@pytest.mark.parametrize("kind", [list, iter])
+def test_items(read, kind, items):
+    assert_gives(read(kind(items)), items)
+
+
+def test_a_mapping_gives_its_pairs(read):
+    assert_gives(read({"b": 1, "a": 2}), [("b", 1), ("a", 2)])
+
+
+def test_text_files(read, letters, tmp_path):
+    (tmp_path / "more.txt.gz").write_bytes(gzip.compress(b"d\n"))
+    (tmp_path / "empty.txt").touch()
+    assert_gives(read(str(tmp_path / "*.txt*")), list("abcd"))
+    assert_gives(read(tmp_path / "empty.txt"), [])
+    assert_gives(read(WholeFiles(letters)), ["a\nb\nc\n"])
+    assert read(letters).map(lambda _: origin()).collect() == [(str(letters), n) for n in range(3)]
+
+
+def test_tables(read, tmp_path):
+    frame = pd.DataFrame(ROWS)
+    frame.to_csv(tmp_path / "t.csv", index=False)
+    frame.to_json(tmp_path / "t.jsonl", orient="records", lines=True)
+    frame.to_parquet(tmp_path / "t.parquet")
+    files = [Csv(tmp_path / "t.csv"), JsonLines(tmp_path / "t.jsonl")]
+    assert_gives(read(frame), ROWS)
+    assert read([*files, Parquet(tmp_path / "t.parquet")]).take(9) == ROWS * 3
+
+
+def test_a_pipe_serves_several_runs(read, tmp_path):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    writer = threading.Thread(target=pipe.write_text, args=("a\nb\n",), daemon=True)
+    writer.start()
+    assert_gives(read(pipe), ["a", "b"])
+    writer.join()
+
+
+def test_data_in_the_cluster(server, read, letters):
+    job = server.startup(["a"], lambda _, word: [(word, 1)], reducers.sum)
+    dataset, started = server.dataset({"b": 2}), read([3, 4]).start()
+    items = [("a", 1), ("b", 2), 3, 4, "a", "b", "c"]
+    assert_gives(read([job, dataset, started, Files(letters)]), items)
+    assert (job.result(), started.result()) == ({"a": 1}, [3, 4])
+    dataset.release()
+
+
+def test_a_list_of_pipelines_is_concatenated(read):
+    assert_gives(read([read([1]).map(str), read([2, 3])]), ["1", 2, 3])
+
+
+def test_an_endless_generator_can_be_previewed_again(read):
+    numbers = read(itertools.count())
+    assert numbers.filter(lambda n: n % 1000 == 0).take(3) == [0, 1000, 2000]
+    assert read(["first"]).concat(numbers).take(3) == ["first", 0, 1]
+
+
+def test_a_generator_that_has_failed_does_not_give_fewer_items_later(read):
+    pipeline = read(1 // n for n in (1, 0))
+    with pytest.raises((InputError, ZeroDivisionError)):
+        pipeline.collect()
+    with pytest.raises(InputError, match="can be read only once"):
+        pipeline.collect()
+
+
+def test_wrong_inputs(read, tmp_path):
+    with pytest.raises(InputTypeError):
+        read(5).collect()
+    with pytest.raises(InputMissingError):
+        read(tmp_path / "missing.txt").take(1)

@@ -1,0 +1,157 @@
+"""Steps mean what they mean on a list."""
+
+import math
+import subprocess
+import sys
+import time
+from collections import Counter
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+from map_reduce import Options, counter, reducers
+
+
+def test_steps_on_items_keep_the_order(read):
+    numbers = range(20_000)
+    result = read(numbers).filter(lambda n: n % 3).flat_map(lambda n: [n, -n]).map(str).collect()
+    assert result == [str(m) for n in numbers if n % 3 for m in (n, -n)]
+
+
+def test_a_thousand_steps(read):
+    pipeline = read([1, 2])
+    for _ in range(1000):
+        pipeline = pipeline.map(lambda n: n + 1)
+    assert pipeline.collect() == [1001, 1002]
+    assert len(repr(pipeline).splitlines()) == 1002
+
+
+def test_a_generator_can_be_an_item(read):
+    generators = read([2]).map(lambda n: (i for i in range(n)))
+    assert generators.map(sum).collect() == [1]
+    assert generators.collect() == [[0, 1]]
+
+
+def test_classes_of_the_script_are_items_and_keys():
+    script = """
+import dataclasses, enum
+from map_reduce import ServerInterface
+Side = enum.Enum("Side", "LEFT RIGHT")
+@dataclasses.dataclass
+class Point:
+    x: int
+    side: Side
+points = ServerInterface(slots=1).read([Point(2, Side.LEFT), Point(1, Side.LEFT)] * 2)
+assert points.distinct().sort("x").collect() == [Point(1, Side.LEFT), Point(2, Side.LEFT)]
+assert points.join(points, on="x").count_by("side").collect() == [(Side.LEFT, 8)]
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+
+
+def test_equal_keys_of_different_types_are_one_group(read):
+    [(key, values)] = read([1.0, 1, True, np.int64(1)]).group_by(lambda n: n).collect()
+    assert [type(value) for value in (key, *values)] == [float, float, int, bool, np.int64]
+
+
+def test_none_and_nan_each_are_one_group(read):
+    counts = read([math.nan, None, float("nan"), None, None]).count_by().sort().collect()
+    assert str(counts) == "[(None, 3), (nan, 2)]"
+
+
+def test_groups_by_several_columns_keep_the_order_of_values(read):
+    rows = [{"a": n % 2, "b": n % 3, "n": n} for n in range(6000)]
+    groups = dict(read(rows).group_by(["a", "b"]).collect())
+    assert groups == {(n % 2, n % 3): rows[n::6] for n in range(6)}
+
+
+def test_reduce_by_key(read):
+    pairs = read([("a", 1), ("b", 5), ("a", 4)])
+    assert dict(pairs.reduce_by_key(lambda _, values: values)) == {"a": [1, 4], "b": [5]}
+    several = pairs.reduce_by_key({"n": reducers.count, "median": reducers.median})
+    assert several.sort("n").collect() == [
+        ("b", {"n": 1, "median": 5}),
+        ("a", {"n": 2, "median": 2.5}),
+    ]
+
+
+def test_distinct_keeps_the_first_of_equals(read):
+    @dataclass
+    class Point:
+        x: list
+
+    rows = [{"k": n % 3, "n": n} for n in range(3000)]
+    assert read(rows).distinct("k").sort("k").collect() == rows[:3]
+    assert read([{"a": [1], "b": 2}, {"b": 2, "a": [1]}, [1], (1,)]).distinct().count() == 3
+    assert read([Point([1]), Point([1])]).distinct().collect() == [Point([1])]
+
+
+def test_a_sample_depends_on_its_seed_alone(read):
+    sample = read(range(4000)).sample(0.25, seed=1).collect()
+    assert 850 < len(sample) < 1150
+    assert read(iter(range(4000))).sample(0.25, seed=1).take(50) == sample[:50]
+    assert read(range(4000)).sample(0.25, seed=2).collect() != sample
+
+
+def test_each_function_is_called_once_for_each_item(read, calls):
+    shared = read(range(200)).map(calls.noting("shared"))
+    ordered = shared.sort(calls.noting("key")).filter(calls.noting("filter", lambda n: n < 50))
+    joined = ordered.join(shared, on=calls.noting("on"))
+    totals = joined.map(calls.noting("pair", lambda pair: (0, pair[0] + 0.5)))
+    assert totals.reduce_by_key(lambda _, values: sum(values)).collect() == [(0, 1250.0)]
+    names = "shared", "key", "filter", "on", "pair"
+    assert [*map(calls.count, names)] == [200, 200, 200, 250, 50]
+
+
+def test_a_branch_does_not_see_the_changes_of_another(read):
+    def mark(row):
+        row["marked"] = True
+        return row
+
+    for rows in (read([{"a": 1}]), read([{"a": 1}]).map(dict)):
+        assert rows.map(mark).concat(rows).collect() == [{"a": 1, "marked": True}, {"a": 1}]
+
+
+def test_batches_are_full_after_a_filter(read):
+    few = read(range(40_000)).filter(lambda n: n % 10 == 0)
+    handle = few.map_batches(lambda batch: [len(batch)], size=50).start()
+    sizes = Counter(handle.result())
+    assert sum(sizes.elements()) == 4000
+    assert max(sizes) == 50
+    assert sizes.total() - sizes[50] <= handle.explain().map_tasks.count
+
+
+def test_slow_batches_stay_whole(read):
+    slow = read(range(200)).map_batches(lambda batch: [time.sleep(0.1) or len(batch)], size=20)
+    assert slow.collect() == [20] * 10
+
+
+def test_counters_and_prints_of_all_stages(read, printed):
+    def see(item):
+        counter("seen").add()
+        print("seen in a step:", item)
+        return item
+
+    handle = read([7]).map(see).group_by(see).map(see).start()
+    assert handle.result() == [(7, [7])]
+    assert handle.counters == {"seen": 3}
+    assert "seen in a step: (7, [7])" in printed.getvalue()
+
+
+def test_a_profile_names_the_function_of_a_step(read):
+    def spin(_):
+        end_s = time.process_time() + 0.1
+        while time.process_time() < end_s:
+            pass
+
+    handle = read([1], options=Options(profile=True)).map(spin).count_by().start()
+    handle.result()
+    assert "spin (" in str(handle.explain())
+
+
+@pytest.mark.long
+def test_a_group_can_be_larger_than_memory(read):
+    texts = read(range(20_000), options=Options(memory_mb_max=128)).map(lambda n: f"{n:10000}")
+    sizes = texts.group_by(len).map(lambda group: sum(map(len, group[1])))
+    assert sizes.collect() == [200_000_000]
+    assert texts.group_by(len).count() == 1

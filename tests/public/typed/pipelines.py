@@ -1,0 +1,109 @@
+"""The types of items flow through the steps of a pipeline."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from typing_extensions import assert_type
+
+from map_reduce import Csv, JobHandle, Pipeline, PipelineHandle, ServerInterface, reducers
+
+server = ServerInterface()
+Row = dict[str, Any]
+
+
+def length(text: str) -> int:
+    return len(text)
+
+
+def halve(number: int) -> float:
+    return number / 2
+
+
+def words(line: str) -> Iterator[str]:
+    yield from line.split()
+
+
+def lengths(texts: list[str]) -> list[int]:
+    return [len(text) for text in texts]
+
+
+def mean(word: str, counts: list[int]) -> float:
+    return sum(counts) / len(counts)
+
+
+def longest(word: str, texts: list[str]) -> str:
+    return max(texts, key=len)
+
+
+def inputs(job: JobHandle[str, int], started: PipelineHandle[int], texts: Pipeline[str]) -> None:
+    assert_type(server.read([1, 2]), Pipeline[int])
+    assert_type(server.read(["a", "b"]), Pipeline[str])
+    assert_type(server.read("logs/*"), Pipeline[str])
+    assert_type(server.read([Path("a")]), Pipeline[str])
+    assert_type(server.read(Csv("a")), Pipeline[Row])
+    assert_type(server.read([Csv("a"), Csv("b")]), Pipeline[Row])
+    assert_type(server.read({"a": 1}), Pipeline[tuple[str, int]])
+    assert_type(server.read(job), Pipeline[tuple[str, int]])
+    assert_type(server.read([job, job]), Pipeline[tuple[str, int]])
+    assert_type(server.read(started), Pipeline[int])
+    assert_type(server.read(texts), Pipeline[str])
+    assert_type(server.read([texts, texts]), Pipeline[str])
+
+
+def steps(texts: Pipeline[str], numbers: Pipeline[int], rows: Pipeline[Row]) -> None:
+    assert_type(texts.map(length).map(halve), Pipeline[float])
+    assert_type(texts.map(lambda text: text.split()), Pipeline[list[str]])
+    assert_type(texts.filter(length).sample(0.5).distinct().sort(length), Pipeline[str])
+    assert_type(texts.flat_map(words).rebalance(), Pipeline[str])
+    assert_type(texts.map_batches(lengths), Pipeline[int])
+    assert_type(texts.concat(numbers), Pipeline[str | int])
+    assert_type(texts.group_by(length), Pipeline[tuple[int, list[str]]])
+    assert_type(rows.group_by(["a", "b"]), Pipeline[tuple[Any, list[Row]]])
+    assert_type(texts.count_by(), Pipeline[tuple[str, int]])
+    assert_type(texts.count_by(length), Pipeline[tuple[int, int]])
+    pairs = texts.map(lambda text: (text, len(text)))
+    assert_type(pairs.reduce_by_key(mean), Pipeline[tuple[str, float]])
+    assert_type(pairs.reduce_by_key(reducers.count), Pipeline[tuple[str, int]])
+    assert_type(pairs.reduce_by_key({"n": reducers.count}), Pipeline[tuple[str, dict[str, Any]]])
+    pairs.reduce_by_key(lambda word, counts: sum(counts))
+    pairs.reduce_by_key({"total": reducers.sum, "median": reducers.median})
+
+
+def joins(rows: Pipeline[Row], texts: Pipeline[str]) -> None:
+    assert_type(rows.join(texts, left_on="a", right_on=length), Pipeline[tuple[Row, str]])
+    assert_type(rows.join(texts, on=len, how="left"), Pipeline[tuple[Row, str | None]])
+    assert_type(rows.join(texts, on=len, how="right"), Pipeline[tuple[Row | None, str]])
+    assert_type(rows.join(texts, on=len, how="outer"), Pipeline[tuple[Row | None, str | None]])
+    assert_type(rows.join(texts, on=len, how="anti"), Pipeline[Row])
+
+
+async def actions(texts: Pipeline[str]) -> None:
+    assert_type(texts.collect(), list[str])
+    assert_type(list(texts), list[str])
+    assert_type(texts.take(5) + texts.top(5, key=length), list[str])
+    assert_type(texts.count(), int)
+    assert_type(texts.start().result(), list[str])
+    assert_type(await texts.start(), list[str])
+
+
+def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
+    texts.map(halve)  # wrong
+    texts.map(length).map(length)  # wrong
+    texts.map(mean)  # wrong
+    texts.map(lambda text: text.real)  # wrong
+    texts.filter(halve)  # wrong
+    texts.flat_map(length)  # wrong
+    numbers.map_batches(lengths)  # wrong
+    texts.group_by(halve)  # wrong
+    texts.count_by(halve)  # wrong
+    texts.distinct(halve)  # wrong
+    texts.sort(halve)  # wrong
+    texts.top(1, key=halve)  # wrong
+    texts.reduce_by_key(mean)  # wrong
+    texts.count_by().reduce_by_key(longest)  # wrong
+    texts.concat(["a"])  # wrong
+    texts.join(numbers, left_on=length, right_on=length)  # wrong
+    texts.join(numbers, on=length)  # wrong
+    texts.join(texts, on=length, how="cross")  # wrong
+    texts.join(texts, on=length, how="left").map(lambda pair: pair[1].upper())  # wrong
