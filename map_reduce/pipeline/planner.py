@@ -35,6 +35,9 @@ FUSED_MAX = 100
 
 NAME_CHARACTERS_MAX = 80
 
+_STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
+"""The steps whose first items do not depend on the rest of their input."""
+
 _Labelled = TypeVar("_Labelled", bound=Operation | Output)
 
 
@@ -75,16 +78,18 @@ def plan_pipeline(
     Raises:
         ConfigError: the plan would have too many stages.
     """
-    return _Planner(last).finish(action, output, operations)
+    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+    return _Planner(last, has_limit).finish(action, output, operations)
 
 
 class _Planner:
-    def __init__(self, last: steps.Step) -> None:
+    def __init__(self, last: steps.Step, has_limit: bool) -> None:
         self._stages: list[PlannedStage] = []
         self._sources: dict[steps.SourceFacts, int] = {}
         self._functions = 0  # how many labels were made
         self._numbers: dict[steps.Step, int] = {}
         ordered = steps.in_running_order(last)
+        self._is_preview = has_limit and all(isinstance(step, _STREAMING) for step in ordered)
         takers = Counter(earlier for step in ordered for earlier in step.inputs)
         flows: dict[steps.Step, _Flow] = {}
         for step in ordered:
@@ -124,6 +129,8 @@ class _Planner:
                 return self._plan_item_step(step, flow)
             case steps.ConcatStep():
                 return _merge(*inputs)
+            case steps.RebalanceStep() if self._is_preview:  # storing would read all the input
+                return flow
             case steps.RebalanceStep():
                 return self._store(flow._replace(names=(*flow.names, step.name)))
             case steps.GroupStep():

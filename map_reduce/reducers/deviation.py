@@ -155,9 +155,7 @@ class _Stdev(Reducer):
             raise self.wrong(key, examples["wrong"], what)
         as_decimal = "decimal" in examples
         if as_decimal and "other" in examples:
-            what = (
-                f"cannot be added to {shown(examples['decimal'])}; convert all values to one type"
-            )
+            what = f"cannot be added to {shown(examples['decimal'])}; convert them to one type"
             raise self.wrong(key, examples["other"], what)
         if count < 2:
             return None

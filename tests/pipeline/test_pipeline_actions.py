@@ -49,6 +49,11 @@ def test_take_ends_an_endless_flat_map(read):
     assert read([5]).flat_map(itertools.count).take(2) == [5, 6]
 
 
+def test_take_does_not_store_all_items_to_rebalance_them(read, calls):
+    assert read(range(100)).map(calls.noting("map")).rebalance().map(str).take(2) == ["0", "1"]
+    assert calls.count("map") == 2
+
+
 def test_take_gives_what_there_is(read):
     assert read([1, 2]).take(5) == [1, 2]
     assert read([1, 2]).take(0) == []

@@ -110,7 +110,7 @@ def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters
         ("before any map_batches", lambda items: items.group_by(str).map(lambda _: origin())),
         (
             "before any map_batches",
-            lambda items: items.map_batches(list, 1).map(lambda _: origin()),
+            lambda items: items.map_batches(lambda _: [origin()], 1),
         ),
     ],
 )

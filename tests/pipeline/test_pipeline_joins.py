@@ -45,7 +45,7 @@ def test_each_kind(read, how):
 @pytest.mark.parametrize("how", KINDS)
 def test_each_kind_if_no_side_can_be_broadcast(read, how):
     def padded(items):
-        padding = read(range(40), options=SMALL_MEMORY).map(lambda n: (f"{n:1000000}", ""))
+        padding = read(range(700), options=SMALL_MEMORY).map(lambda n: (f"{n:10000}", ""))
         return read(items).concat(padding)
 
     def is_real(item):
