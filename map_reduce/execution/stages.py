@@ -42,15 +42,22 @@ class StageTask(NamedTuple):
 
 
 class StepTracer:
-    """Adds the running step to the note of the current record or key, which outlives a crash."""
+    """Adds the running step to the note of the current record or key, which outlives a crash.
+
+    Attributes:
+        reducing_step: the step whose function is called for each key.
+    """
 
     def __init__(self, note: TraceRecord, phase: str) -> None:
+        self.reducing_step: StepLabel | None = None
         self._note = note
         self._phase = phase
         self._position, self._where, self._record = -1, "", ""
 
     def __call__(self, phase: str, position: int, where: str, record: str) -> None:
         self._position, self._where, self._record = position, where, record
+        if phase == "reduce" and self.reducing_step is not None:
+            where = f"{where}, in {self.reducing_step.text}"
         self._note(phase, position, where, record)
 
     def note_step(self, step: StepLabel) -> None:
@@ -92,7 +99,9 @@ def select_functions(
         samples={side.stage: path for side, path in sides if side.is_sample},
         locate=lambda: tracker.locate(),
     )
-    if order.careful and tracker.note is not None:
-        tracker.note = tracer = StepTracer(tracker.note, "reduce" if task.input is None else "map")
-        task = task._replace(note_step=tracer.note_step)
-    return functions.map.for_task(task)
+    if not order.careful or tracker.note is None:
+        return functions.map.for_task(task)
+    tracker.note = tracer = StepTracer(tracker.note, "reduce" if task.input is None else "map")
+    selected = functions.map.for_task(task._replace(note_step=tracer.note_step))
+    tracer.reducing_step = selected.step
+    return selected

@@ -141,6 +141,10 @@ def test_a_function_that_cannot_be_sent_is_named(read):
     [
         (r"line 1 of \S+, in step 2, map", lambda lines: lines.map(str).map(crash_at_b).map(str)),
         (r"key 'b', in step 2, map", lambda lines: lines.group_by(str).map(crash_at_b)),
+        (
+            r"key 'b', in step 2, reduce_by_key",
+            lambda lines: lines.count_by().reduce_by_key(lambda key, _: crash_at_b(key)),
+        ),
         (r"last batch of its task, in step 1, map_b", lambda lines: lines.map_batches(crash_at_b)),
     ],
 )

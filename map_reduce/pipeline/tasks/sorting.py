@@ -47,7 +47,7 @@ class PositionedKey:
         return type(other) is PositionedKey and self.position == other.position
 
     def __lt__(self, other: Any) -> bool:
-        if type(other) is RangeBound:
+        if isinstance(other, RangeBound):
             return other > self.key
         if type(other) is not PositionedKey:
             return less(self.key, other)

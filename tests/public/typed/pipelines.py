@@ -6,7 +6,7 @@ from typing import Any
 
 from typing_extensions import assert_type
 
-from map_reduce import Csv, JobHandle, Pipeline, PipelineHandle, ServerInterface, reducers
+from map_reduce import Csv, Files, JobHandle, Pipeline, PipelineHandle, ServerInterface, reducers
 
 server = ServerInterface()
 Row = dict[str, Any]
@@ -42,7 +42,7 @@ def inputs(job: JobHandle[str, int], started: PipelineHandle[int], texts: Pipeli
     assert_type(server.read("logs/*"), Pipeline[str])
     assert_type(server.read([Path("a")]), Pipeline[str])
     assert_type(server.read(Csv("a")), Pipeline[Row])
-    assert_type(server.read([Csv("a"), Csv("b")]), Pipeline[Row])
+    assert_type(server.read([Files("a"), Files("b")]), Pipeline[str])
     assert_type(server.read({"a": 1}), Pipeline[tuple[str, int]])
     assert_type(server.read(job), Pipeline[tuple[str, int]])
     assert_type(server.read([job, job]), Pipeline[tuple[str, int]])
