@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import os
 import signal
-import time
+import threading
 
 import pytest
 
@@ -97,7 +97,7 @@ def test_ctrl_c_frees_the_workers(read):
     def interrupt_and_hang(n):
         if n == 0:
             os.kill(script, signal.SIGINT)
-        time.sleep(600)
+        threading.Event().wait()
 
     with pytest.raises(KeyboardInterrupt):
         read(range(9)).map(interrupt_and_hang).sort().collect()

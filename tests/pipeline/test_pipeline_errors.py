@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 
@@ -154,7 +153,7 @@ def test_a_crash_names_its_step(read, letters, place, build):
 
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=0.2))
-    text = error_of(lines.map(str).map(lambda _: time.sleep(60)), TaskTimeoutError)
+    text = error_of(lines.map(str).map(lambda _: threading.Event().wait()), TaskTimeoutError)
     assert f"line 0 of {letters}, in step 2, map(lambda)" in text
 
 

@@ -13,6 +13,12 @@ import pytest
 from map_reduce import Options, counter, reducers
 
 
+def spin(_):
+    end_s = time.process_time() + 0.1
+    while time.process_time() < end_s:
+        pass
+
+
 def test_steps_on_items_keep_the_order(read):
     numbers = range(20_000)
     result = read(numbers).filter(lambda n: n % 3).flat_map(lambda n: [n, -n]).map(str).collect()
@@ -122,7 +128,7 @@ def test_batches_are_full_after_a_filter(read):
 
 
 def test_slow_batches_stay_whole(read):
-    slow = read(range(200)).map_batches(lambda batch: [time.sleep(0.1) or len(batch)], size=20)
+    slow = read(range(200)).map_batches(lambda batch: [spin(batch) or len(batch)], size=20)
     assert slow.collect() == [20] * 10
 
 
@@ -139,11 +145,6 @@ def test_counters_and_prints_of_all_stages(read, printed):
 
 
 def test_a_profile_names_the_function_of_a_step(read):
-    def spin(_):
-        end_s = time.process_time() + 0.1
-        while time.process_time() < end_s:
-            pass
-
     handle = read([1], options=Options(profile=True)).map(spin).count_by().start()
     handle.result()
     assert "spin (" in str(handle.explain())

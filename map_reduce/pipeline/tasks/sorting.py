@@ -48,7 +48,7 @@ class PositionedKey:
 
     def __lt__(self, other: Any) -> bool:
         if isinstance(other, RangeBound):
-            return other > self.key
+            return other.follows(self.key)
         if type(other) is not PositionedKey:
             return less(self.key, other)
         if self.position == other.position:
@@ -73,11 +73,14 @@ class RangeBound:
     def __init__(self, key: Any) -> None:
         self.key = key
 
-    def __gt__(self, key: Any) -> bool:
+    def follows(self, key: Any) -> bool:
+        """Whether the key belongs to an earlier partition."""
         try:
             return less(key, self.key)
         except IncomparableError:
             return False
+
+    __gt__ = follows
 
 
 def sortable(key: Any) -> Any:
