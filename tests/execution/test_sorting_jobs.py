@@ -11,7 +11,7 @@ from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
 from map_reduce.execution.functions import adds_up, assemble_functions
 from map_reduce.execution.map import sort_sample
-from map_reduce.execution.map.sort_sample import _quantiles
+from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
@@ -187,7 +187,7 @@ def sampled(records, map=identity, ranges=4, reduce=max):
 def test_quantiles_leave_no_range_with_more_than_its_share_and_two_keys(weighted, ranges):
     weights = dict(sorted(weighted))
     keys = list(weights)
-    cuts = _quantiles(keys, list(weights.values()), ranges)
+    cuts = choose_bounds(keys, list(weights.values()), ranges)
     assert cuts == sorted(set(cuts))
     assert len(cuts) < max(1, ranges)
     assert not cuts or cuts[0] != keys[0]
