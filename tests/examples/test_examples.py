@@ -1,5 +1,6 @@
 """The examples run as their heads say, and print what is kept in ``examples/expected``."""
 
+import json
 import os
 import subprocess
 import sys
@@ -10,6 +11,8 @@ import pytest
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
+PIPELINES = ("clean_posts", "join_orders", "keywords", "log_sessions")
+"""They take no arguments, and run in the top folder of a clone."""
 
 
 def run(name, *arguments, cwd):
@@ -29,17 +32,32 @@ def output(name, *arguments, cwd):
     return done.stdout
 
 
+@pytest.fixture
+def clone(tmp_path):
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    return tmp_path
+
+
 def test_every_example_has_its_expected_output():
     assert NAMES
     assert sorted(path.stem for path in (EXAMPLES / "expected").glob("*.txt")) == NAMES
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_example_prints_its_expected_output(name, tmp_path):
-    assert output(name, cwd=tmp_path) == (EXAMPLES / "expected" / f"{name}.txt").read_text()
+def test_an_example_prints_its_expected_output(name, tmp_path, request):
+    folder = request.getfixturevalue("clone") if name in PIPELINES else tmp_path
+    assert output(name, cwd=folder) == (EXAMPLES / "expected" / f"{name}.txt").read_text()
 
 
-@pytest.mark.parametrize("name", NAMES)
+def test_clean_posts_saves_the_posts_with_text_in_their_order(clone):
+    output("clean_posts", cwd=clone)
+    files = sorted((clone / "cleaned").iterdir())
+    posts = [json.loads(line) for file in files for line in file.read_text().splitlines()]
+    assert [post["id"] for post in posts] == [1, 2, 4, 5, 6, 8, 9]
+    assert posts[2]["text"] == "The tomatoes need sun and water and a lot more sun"
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in PIPELINES])
 def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
     done = run(name, "--file", "no_such.txt", cwd=tmp_path)
     assert done.returncode == 1

@@ -38,6 +38,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 FOR_USERS = (
     *("README", "docs/input", "docs/output", "docs/functions", "docs/tasks", "docs/errors"),
     *("docs/reducers", "docs/steps", "docs/limits", "docs/mrjob", "docs/engines"),
+    "docs/pipelines",
 )
 """Their examples run, page by page, each page as one script. Those of ``docs/testing`` are tests
 themselves: see ``tests/testing/test_testing_kit.py``."""
@@ -129,6 +130,7 @@ def folder(tmp_path):
     with gzip.open(tmp_path / "logs" / "c.log.gz", "wt") as packed:
         packed.write(line.format("/", 2326))
     (tmp_path / "sales.csv").write_text('city,amount\nRome,10\nOslo,7.5\n"Rome",2.5\n')
+    (tmp_path / "cities.csv").write_text("city,country\nRome,Italy\nOslo,Norway\nLyon,France\n")
     cities = {"city": ["Rome", "Oslo", "Rome"], "amount": [10, 7.5, 2.5]}
     parquet.write_table(pyarrow.table(cities), tmp_path / "sales.parquet")
     (tmp_path / "genes.fa").write_text(">one\nACGT\nAC\n>two\nGG\n")

@@ -13,13 +13,21 @@ from map_reduce.cli.parser import build_parser
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
+PIPELINE, STARTUP = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 EXPECTED = {"hello": 2, "world": 2, "distributed": 1, "computing": 1, "of": 1, "mapreduce": 1}
 
 
+def test_the_pipeline_prints_what_the_readme_says():
+    done = subprocess.run(
+        [sys.executable, "-c", PIPELINE], cwd=ROOT, capture_output=True, text=True, timeout=60
+    )
+    assert done.stdout.splitlines() == re.findall(r"^#> (.*)", PIPELINE, re.MULTILINE), done.stderr
+    assert done.returncode == 0
+
+
 def test_the_snippet_prints_what_the_readme_says(tmp_path):
-    (snippet,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     script = tmp_path / "snippet.py"
-    script.write_text(snippet)
+    script.write_text(STARTUP)
     done = subprocess.run(
         [sys.executable, script], capture_output=True, text=True, timeout=60, check=True
     )

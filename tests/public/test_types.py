@@ -1,6 +1,6 @@
 """What mypy and pyright say about users' programs.
 
-Both check the samples in ``typed/``, the examples and the README's program. They must report every
+Both check the samples in ``typed/``, the examples and the README's programs. They must report every
 line that ends in ``# wrong``, and no other line.
 """
 
@@ -47,7 +47,8 @@ def pyright(folder):
 def test_a_checker_reports_the_wrong_lines_and_no_others(check, tmp_path):
     programs = {path.name: path.read_text(encoding="utf-8") for path in SAMPLES}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    programs["readme.py"] = re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1]
+    for number, block in enumerate(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)):
+        programs[f"readme_{number}.py"] = block
     for name, text in programs.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
     wrong = {

@@ -1,0 +1,12 @@
+"""Clean JSON lines: preview the first posts, then save all of them in their order.
+
+In the top folder of the clone, which must not have the folder ``cleaned`` yet:
+python examples/clean_posts.py
+"""
+
+from map_reduce import JsonLines, ServerInterface
+
+posts = ServerInterface().read(JsonLines("examples/sample.jsonl"))
+cleaned = posts.map(lambda p: p | {"text": " ".join(p["text"].split())}).filter(lambda p: p["text"])
+print(*cleaned.take(3), sep="\n")
+cleaned.save("cleaned")
