@@ -10,7 +10,7 @@ from math import log
 from map_reduce import JsonLines, ServerInterface
 
 
-def bands(post):
+def bands(post: tuple[int, list[str]]) -> list[tuple[int, tuple[bytes, ...]]]:
     """Posts that share most of their words probably share one of these eight bands."""
     lowest = [min(sha1(f"{n} {word}".encode()).digest() for word in post[1]) for n in range(32)]
     return [(post[0], tuple(lowest[n : n + 4])) for n in range(0, 32, 4)]

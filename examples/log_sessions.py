@@ -10,7 +10,7 @@ from itertools import pairwise
 from map_reduce import ServerInterface, reducers
 
 
-def count_sessions(visitor, stamps):
+def count_sessions(visitor: str, stamps: list[str]) -> int:
     """A session ends after half an hour without a request."""
     times = sorted(datetime.strptime(stamp, "[%d/%b/%Y:%H:%M:%S") for stamp in stamps)
     return 1 + sum(later - earlier > timedelta(minutes=30) for earlier, later in pairwise(times))
