@@ -140,11 +140,10 @@ def joined(key: Any, values: list[Any]) -> Any:
 
 
 plain_jobs = st.builds(
-    LoadedFunctions,
+    lambda *functions: LoadedFunctions(*functions),
     st.sampled_from([given_list, given_generator, given_lists]),
     st.sampled_from([the_list, first, last]),
     st.none(),
-    st.just(False),
 )
 combining_jobs = st.sampled_from(
     [

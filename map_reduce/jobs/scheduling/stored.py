@@ -213,6 +213,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     cuts: tuple[int, ...] | None = None
     ending: JobEnd | None = None
     cancel: str = ""
+    unused: bool = False  # version 0.1 wrote a field here
     stages: tuple[BlockRef, ...] = ()
 
     def encode(self) -> bytes:
