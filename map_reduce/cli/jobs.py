@@ -8,10 +8,11 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from map_reduce._version import PYTHON
 from map_reduce.cli.functions import load_function
-from map_reduce.cli.output import deliver_results, prepare_output
+from map_reduce.cli.output import deliver_items, deliver_results, prepare_output
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
@@ -20,6 +21,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
+from map_reduce.pipeline.handle import PipelineHandle
 from map_reduce.session.cluster import Session
 
 CANCEL_S_MAX = 5.0
@@ -44,9 +46,17 @@ def fetch_results(options: argparse.Namespace) -> int:
     """Wait for a job, then print or save its results."""
     prepare_output(options.output, options.format, options.top, options.by)
     by = load_function(options.by, "by") if options.by is not None else None
-    output_flags = {"as_json": options.json, "top": options.top, "by": by}
+    output_flags = {"as_json": options.json, "top": options.top}
     with _open_results(options.address, options.certs_folder, options.job) as job:
-        deliver_results(job, options.output, options.format, **output_flags)
+        if isinstance(job, JobHandle):
+            deliver_results(job, options.output, options.format, by=by, **output_flags)
+        elif by is None:
+            deliver_items(job, options.output, options.format, **output_flags)
+        else:
+            raise ConfigError(
+                f"--by chooses a file for each key, but job {short_id(job.id)} is a pipeline, "
+                "whose items have no keys. Fetch it without --by"
+            )
     return 0
 
 
@@ -120,7 +130,9 @@ def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
 
 
 @contextmanager
-def _open_results(address: str | None, certs: Path | None, id_prefix: str) -> Iterator[JobHandle]:
+def _open_results(
+    address: str | None, certs: Path | None, id_prefix: str
+) -> Iterator[JobHandle | PipelineHandle[Any]]:
     """Yield the handle of a job whose results stay on the cluster after they are fetched.
 
     Raises as :func:`_cancel`, and ConfigError if the cluster runs another minor version of Python,
@@ -133,8 +145,14 @@ def _open_results(address: str | None, certs: Path | None, id_prefix: str) -> It
                 "can be read only with an equal minor version"
             )
         submitted = SubmittedJob(status.job_id, status.master)
+        job: JobHandle | PipelineHandle[Any]
         job = JobHandle(access, submitted, status.name, show_progress=None)
         job.hold()  # never let go, so fetching does not delete the results
+        if status.progress.phase == "waiting":  # only a master knows whether it has stages
+            job.wait()
+        if status.progress.stages or job.progress.stages:
+            job = PipelineHandle(access, submitted, status.name, show_progress=None)
+            job.hold()
         yield job
 
 

@@ -10,16 +10,20 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.client.formatting import short_id
 from map_reduce.client.handle import JobHandle
+from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
-from map_reduce.errors import ConfigError, OutputError
+from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.writers.formats import check_format, unwritable_error
+from map_reduce.writers.formats import check_format, unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
+
+if TYPE_CHECKING:
+    from map_reduce.pipeline.handle import PipelineHandle
 
 RESULTS_AT_A_TIME = 1 << 14
 _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
@@ -73,6 +77,32 @@ def deliver_results(
         results = job.stream() if top is None else largest(job.stream(), top)
         write_results(results, sys.stdout, as_json=as_json)
     write_summary(job, sys.stderr)
+
+
+def deliver_items(
+    job: PipelineHandle[Any],
+    folder: str | None,
+    format: str | None,
+    *,
+    as_json: bool,
+    top: int | None,
+) -> None:
+    """Do for a pipeline what :func:`deliver_results` does for other jobs."""
+    if folder is not None:
+        job.save(folder, format or "")
+    else:
+        items = job.stream() if top is None else largest(map(_as_pair, job.stream()), top)
+        write_items(items, sys.stdout, as_json=as_json)
+    write_summary(job, sys.stderr)
+
+
+def _as_pair(item: Any) -> tuple[Any, Any]:
+    if not isinstance(item, tuple | list) or len(item) != 2:
+        raise OutputError(
+            f"--top ranks pairs of a key and a value, but the pipeline has the item {shown(item)}. "
+            "Fetch it without --top"
+        )
+    return item[0], item[1]
 
 
 @contextlib.contextmanager
@@ -146,14 +176,33 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
         try:
             out.write(text)
         except UnicodeEncodeError:
-            encoding = out.encoding
-            if as_json:
-                out.write(_BEYOND_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text))
-            else:
-                out.write(text.encode(encoding, "backslashreplace").decode(encoding))
+            out.write(_escape(text, out.encoding, as_json=as_json))
 
 
-def write_summary(job: JobHandle, out: TextIO) -> None:
+def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
+    """Write a line for each item, as :func:`write_results` does. As text, the elements of a tuple
+    are separated by tabs."""
+    encode = json_encoder(repr)
+    for item in items:
+        cells = item if isinstance(item, tuple) else (item,)
+        try:
+            text = (encode(item) if as_json else "\t".join(map(str, cells))) + "\n"
+        except ValueError as error:
+            form = "JSON" if as_json else "text"
+            raise unwritable_item_error(form, item, str(error), "Convert it with map()") from error
+        try:
+            out.write(text)
+        except UnicodeEncodeError:
+            out.write(_escape(text, out.encoding, as_json=as_json))
+
+
+def _escape(text: str, encoding: str, *, as_json: bool) -> str:
+    if as_json:
+        return _BEYOND_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
+    return text.encode(encoding, "backslashreplace").decode(encoding)
+
+
+def write_summary(job: JobControl, out: TextIO) -> None:
     """Write the job's counters, and the records and keys that it has left out."""
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")

@@ -16,9 +16,11 @@ import msgspec
 
 from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling import SampleInput
+from map_reduce.client.progress import StageInfo, list_stages
+from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
 from map_reduce.jobs.scheduling.stats import spread
-from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Spread
+from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread
 
 SAMPLED_S_MIN = 0.5
 """Less than ten samples of the workers: no share is shown, because it would be a guess."""
@@ -213,6 +215,7 @@ class Explanation:
         advice: changes that could help.
         functions: with ``Options(profile=True)``, the time spent in each of your functions, the
             longest first.
+        stages: the stages of a pipeline. The sizes above are then those of all stages together.
     """
 
     kind: str
@@ -230,15 +233,28 @@ class Explanation:
     user_code_share: float | None
     advice: tuple[str, ...]
     functions: tuple[FunctionTime, ...] = ()
+    stages: tuple[StageInfo, ...] = ()
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
-        return dataclasses.asdict(self)
+        return {**dataclasses.asdict(self), "stages": msgspec.to_builtins(self.stages)}
 
     def __str__(self) -> str:
+        lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
+        if self.stages:
+            lines += [f"  {line}" for line in format_stage_lines(self.stages)]
+            rows = [("input", format_size(self.input_bytes), ""), *self._time_rows()]
+        else:
+            rows = [*self._phase_rows(), *self._time_rows()]
+        lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
+        lines += _profile_lines(self.functions)
+        lines += [f"  ! {line}" for line in self.advice]
+        return "\n".join(lines)
+
+    def _phase_rows(self) -> list[tuple[str, str, str]]:
         estimated = self.kind == "estimated"
         is_single_task = self.splits.count <= 1
-        at_most, roughly = ("at most ", "about ") if estimated else ("", "")
+        at_most = "at most " if estimated else ""
         maps = self.splits.count if estimated else self.map_tasks.count
         rows = [
             ("input", format_size(self.input_bytes), _format_spread(self.splits, "split")),
@@ -261,25 +277,24 @@ class Explanation:
             tasks = _format_count(self.reduce_tasks.count, "task")
             rows.append(("reduce", tasks, _format_spread(self.reduce_tasks, "")))
             rows.append(("", "", _format_spread(self.reduce_times, "", format_duration)))
+        return rows
+
+    def _time_rows(self) -> list[tuple[str, str, str]]:
+        estimated = self.kind == "estimated"
+        roughly = "about " if estimated else ""
         share = self.user_code_share
         share_text = "" if share is None else f"{share:.0%} of the workers' time in your functions"
-        rows.append(
-            ("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)
-        )
+        rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)]
         if estimated and self.slots:
             slots = _format_count(self.slots, "slot")
             duration = f"about {format_duration(self.cpu_s / self.slots)} on {slots}"
             rows.append(("", duration, "if nothing else runs"))
-        lines = [f"{self.kind}{f' from {self.sample}' if self.sample else ''}:"]
-        lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
-        lines += _profile_lines(self.functions)
-        lines += [f"  ! {line}" for line in self.advice]
-        return "\n".join(lines)
+        return rows
 
 
 def explain_measured(
     figures: Figures,
-    phase: str,
+    progress: Progress,
     *,
     combines: bool | None,
     stacks: Sequence[tuple[str, float]] = (),
@@ -290,7 +305,7 @@ def explain_measured(
         combines: whether the job has a combiner; None if unknown.
     """
     explanation = _build_explanation(
-        "measured" if phase == "done" else "so far",
+        "measured" if progress.phase == "done" else "so far",
         "",
         figures,
         splits=Sizes.of(figures.split_bytes),
@@ -298,6 +313,7 @@ def explain_measured(
         scale=1.0,
         partitions=figures.partition_bytes.count or figures.partitions,
         combines=combines,
+        stages=list_stages(progress),
     )
     return dataclasses.replace(explanation, functions=function_times(stacks))
 
@@ -328,6 +344,7 @@ def _build_explanation(
     scale: float,
     partitions: int,
     combines: bool | None,
+    stages: tuple[StageInfo, ...] = (),
 ) -> Explanation:
     shuffled = round(scale * figures.shuffled_bytes)
     parts = Sizes.of(figures.partition_bytes, scale)
@@ -351,21 +368,28 @@ def _build_explanation(
         slots=figures.slots,
         user_code_share=user_code_share(figures),
         advice=(),
+        stages=stages,
     )
     return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
 
 
 def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
+    """Stages differ in size, so tasks and partitions are compared only if all are of one stage."""
     advice = []
+    stages = explanation.stages
+    with_tasks = [stage for stage in stages if stage.tasks_total]
+    shuffling = [stage for stage in with_tasks if stage.shuffled_bytes or stage.state != "done"]
     if (
-        explanation.partitions.skew > PARTITION_SKEW_HIGH
+        (not stages or len(shuffling) == 1)
+        and explanation.partitions.skew > PARTITION_SKEW_HIGH
         and explanation.partitions.largest > 1 << 20
     ):
         share = explanation.partitions.largest / explanation.partitions.total
         advice.append(
-            f"one partition has {share:.0%} of what is shuffled: one key has far more values than "
-            "the others, and one reduce task gets all of them"
-            + ("" if combines else "; a combiner, if the job allows one, makes it small")
+            (f"in stage {shuffling[0].number}, " if stages else "")
+            + f"one partition has {share:.0%} of what is shuffled: one key has far more values "
+            "than the others, and one reduce task gets all of them"
+            + ("" if combines or stages else "; a combiner, if the job allows one, makes it small")
         )
     if (
         combines is False
@@ -378,6 +402,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
         )
     if (
         explanation.kind != "estimated"
+        and len(with_tasks) <= 1
         and explanation.map_tasks.count > 2
         and explanation.map_tasks.skew > TASK_SKEW_HIGH
     ):

@@ -55,6 +55,8 @@ CANCEL_S_MAX = 1.0
 class JobControl(StoredInput):
     """Follows, cancels and releases a submitted job. Subclasses return its results."""
 
+    _PREVIEW_COLUMNS: tuple[str, ...] = ("key", "result")
+
     def __init__(
         self,
         access: Session,
@@ -104,7 +106,8 @@ class JobControl(StoredInput):
     def _ipython_display_(self) -> None:
         """In a notebook: live progress, then a table of results or the failure."""
         get_status = partial(self._monitor.status, tally=True)
-        notebook.JobCard(self.name, repr(self), get_status, self._preview).show()
+        columns = self._PREVIEW_COLUMNS
+        notebook.JobCard(self.name, repr(self), get_status, self._preview, columns).show()
 
     @property
     def state(self) -> StateName:
@@ -175,13 +178,13 @@ class JobControl(StoredInput):
     def explain(self) -> Explanation:
         """How the job was cut, how much data it has moved, and how evenly. ``print`` it.
 
-        :meth:`ServerInterface.explain` estimates the same before a job runs. Raises as
-        :attr:`state`.
+        :meth:`ServerInterface.explain` estimates the same before a job runs. For a pipeline it
+        lists the stages, and shows which were broadcast. Raises as :attr:`state`.
         """
         status = self._monitor.status(tally=True)
         stacks = status.tally.stacks
         return explain.explain_measured(
-            status.figures, status.progress.phase, combines=self._combines, stacks=stacks
+            status.figures, status.progress, combines=self._combines, stacks=stacks
         )
 
     def logs(self) -> list[LogLine]:
@@ -298,7 +301,7 @@ class JobControl(StoredInput):
         if self._monitor.is_released:
             raise JobError(f"the results of job {self.id} were released, so they are deleted")
 
-    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
+    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
         """Return the first results, as the rows of a notebook's table."""
         return self._reader.preview(status)
 

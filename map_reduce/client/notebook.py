@@ -8,13 +8,14 @@ saved notebook is opened.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
 from map_reduce.client.failures import to_exception
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import JobProgress, StageInfo
 from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
+from map_reduce.client.stage_table import COLUMNS, format_stage_cells
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
 
@@ -34,7 +35,8 @@ class JobCard:
     Args:
         text: shown if there is no HTML.
         get_status: returns the job's status. Raises MapReduceError.
-        results: returns the first results of an ended job. Raises MapReduceError.
+        results: returns the first results of an ended job, as rows. Raises MapReduceError.
+        columns: the headings of these rows.
     """
 
     def __init__(
@@ -42,12 +44,14 @@ class JobCard:
         name: str,
         text: str,
         get_status: Callable[[], JobStatus],
-        results: Callable[[JobStatus], Iterable[tuple[Any, Any]]],
+        results: Callable[[JobStatus], Iterable[tuple[Any, ...]]],
+        columns: Sequence[str],
     ) -> None:
         self._name = name
         self._text = text
         self._get_status = get_status
         self._results = results
+        self._columns = columns
 
     def show(self) -> None:
         """Show the job and, while it runs, keep the display up to date.
@@ -83,11 +87,11 @@ class JobCard:
             return f"<div>{name}: {escape(str(error))}</div>", False
         progress = JobProgress.of(status.progress)
         if progress.phase not in ENDED:
-            return bar_html(self._name, progress), True
+            return bar_html(self._name, progress) + _stages_html(progress.stages), True
         summary = (
             f"{progress.phase} after {progress.elapsed_s:,.1f} s, {progress.records:,} records"
         )
-        html = f"<div>{name}: {summary}</div>"
+        html = f"<div>{name}: {summary}</div>{_stages_html(progress.stages)}"
         if status.failure is not None:
             html += f"<pre>{escape(str(to_exception(status.failure)))}</pre>"
             if status.failure.output:
@@ -99,16 +103,23 @@ class JobCard:
 
     def _table(self, status: JobStatus) -> str:
         try:
-            pairs = [*islice(self._results(status), ROWS_MAX + 1)]
+            rows = [*islice(self._results(status), ROWS_MAX + 1)]
         except MapReduceError:  # the job was released just now
             return ""
-        rows = "".join(
-            f"<tr><td>{_format_cell(key)}</td><td>{_format_cell(value)}</td></tr>"
-            for key, value in pairs[:ROWS_MAX]
-        )
-        more = "<div>… and more</div>" if len(pairs) > ROWS_MAX else ""
-        head = "<tr><th>key</th><th>result</th></tr>"
-        return f"<table>{head}{rows}</table>{more}" if pairs else ""
+        more = "<div>… and more</div>" if len(rows) > ROWS_MAX else ""
+        return _table_html(self._columns, rows[:ROWS_MAX]) + more
+
+
+def _stages_html(stages: Sequence[StageInfo]) -> str:
+    return _table_html(COLUMNS, [*map(format_stage_cells, stages)])
+
+
+def _table_html(columns: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> str:
+    """Return a table, or nothing if there are no rows."""
+    head = "".join(f"<th>{column}</th>" for column in columns)
+    cells = ("".join(f"<td>{_format_cell(value)}</td>" for value in row) for row in rows)
+    body = "".join(f"<tr>{row}</tr>" for row in cells)
+    return f"<table><tr>{head}</tr>{body}</table>" if rows else ""
 
 
 def _format_cell(value: Any) -> str:

@@ -2,13 +2,94 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from map_reduce.messages import Progress
+import msgspec
+
+from map_reduce.messages import ENDED, Progress
 
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the
 job ended."""
+
+NOT_RUN = "not run"
+
+
+class StageInfo(msgspec.Struct, frozen=True):
+    """One stage of a pipeline.
+
+    Attributes:
+        number: from 1, as in :meth:`Pipeline.explain`.
+        name: its steps.
+        state: as :attr:`JobProgress.phase`; or ``skipped`` if it had no input, for example because
+            a join was broadcast; or ``not run`` if the job ended in an earlier stage.
+        is_broadcast: whether its output is sent to every worker for a join.
+        fraction: the share of its work that is done, 0 … 1.
+        records: the records that it has read, from sources and from earlier stages.
+        items: the items that it has written; 0 until it is done.
+        shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
+    """
+
+    number: int
+    name: str
+    state: str
+    is_broadcast: bool
+    fraction: float
+    tasks_done: int
+    tasks_total: int
+    records: int
+    items: int
+    shuffled_bytes: int
+    elapsed_s: float
+
+    @property
+    def remaining_s(self) -> float | None:
+        """The time that this stage still needs, by its pace so far; None if it is unknown."""
+        return _estimate_remaining_s(self.state, self.fraction, self.elapsed_s)
+
+
+def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
+    """Return the stages of a pipeline; other jobs have none."""
+    has_ended = progress.phase in ENDED
+    return tuple(
+        StageInfo(
+            number=number,
+            name=stage.name,
+            state=NOT_RUN if has_ended and stage.phase == "waiting" else stage.phase,
+            is_broadcast=stage.is_broadcast,
+            fraction=stage.fraction,
+            tasks_done=stage.tasks_done,
+            tasks_total=stage.tasks_total,
+            records=stage.records,
+            items=stage.items,
+            shuffled_bytes=stage.shuffled_bytes,
+            elapsed_s=stage.elapsed_s,
+        )
+        for number, stage in enumerate(progress.stages, 1)
+    )
+
+
+def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
+    """Return the stage that runs, or in which the job has ended; None if there are no stages."""
+    unfinished = (stage for stage in stages if stage.state not in ("done", "skipped"))
+    return next(unfinished, stages[-1] if stages else None)
+
+
+def format_position(stages: Sequence[StageInfo]) -> str:
+    """Return "stage 2 of 4", or "4 stages" if all are done; "" if there are no stages."""
+    stage = current_stage(stages)
+    if stage is None:
+        return ""
+    if stage.state in ("done", "skipped"):
+        return f"{len(stages)} stage{'s' if len(stages) > 1 else ''}"
+    return f"stage {stage.number} of {len(stages)}"
+
+
+def _estimate_remaining_s(phase: str, fraction: float, elapsed_s: float) -> float | None:
+    if phase in ("map", "reduce") and fraction > 0:
+        return elapsed_s * (1 - fraction) / fraction
+    return None
 
 
 class JobProgress(NamedTuple):
@@ -27,15 +108,27 @@ class JobProgress(NamedTuple):
     fraction: float
     """0 … 1, by bytes if they are known, otherwise by tasks."""
     remaining_s: float | None
-    """Estimated from the pace so far; None if it is unknown."""
+    """Estimated from the pace so far; None if it is unknown, as it is until the last stage of a
+    pipeline runs."""
+
+    @property
+    def stages(self) -> tuple[StageInfo, ...]:
+        """The stages of a pipeline; other jobs have none. They are not an element of the tuple."""
+        return ()
+
+    @property
+    def stage(self) -> StageInfo | None:
+        """The stage that runs, or in which the pipeline has ended; None for other jobs."""
+        return current_stage(self.stages)
 
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
-        fraction = progress.fraction
-        remaining_s = None
-        if progress.phase in ("map", "reduce") and fraction > 0:
-            remaining_s = progress.elapsed_s * (1 - fraction) / fraction
-        return cls(
+        fraction, stages = progress.fraction, list_stages(progress)
+        if stages:  # the pace of one stage says nothing about the next
+            remaining_s = stages[-1].remaining_s
+        else:
+            remaining_s = _estimate_remaining_s(progress.phase, fraction, progress.elapsed_s)
+        snapshot = cls(
             phase=progress.phase,
             tasks_done=progress.map_tasks_done + progress.reduce_tasks_done,
             tasks_total=progress.map_tasks_total + progress.reduce_tasks_total,
@@ -46,6 +139,26 @@ class JobProgress(NamedTuple):
             fraction=fraction,
             remaining_s=remaining_s,
         )
+        return _PipelineProgress.with_stages(snapshot, stages) if stages else snapshot
+
+
+class _PipelineProgress(JobProgress):
+    """Keeps the stages beside the tuple, since programs unpack a fixed number of elements."""
+
+    _stages: tuple[StageInfo, ...] = ()
+
+    @classmethod
+    def with_stages(cls, snapshot: JobProgress, stages: tuple[StageInfo, ...]) -> JobProgress:
+        progress = cls(*snapshot)
+        progress._stages = stages
+        return progress
+
+    @property
+    def stages(self) -> tuple[StageInfo, ...]:
+        return self._stages
+
+    def __repr__(self) -> str:
+        return f"{repr(JobProgress(*self))[:-1]}, stages={self._stages!r})"
 
 
 class JobTimer:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import JobProgress, format_position
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
@@ -122,6 +122,11 @@ def bar_html(name: str, progress: JobProgress) -> str:
 
 def _format_details(progress: JobProgress) -> str:
     details = [progress.phase, f"{progress.records:,} records", f"{progress.elapsed_s:.0f} s"]
+    stage = progress.stage
+    if len(progress.stages) > 1:
+        details.insert(0, format_position(progress.stages))
     if progress.remaining_s is not None:
         details.append(f"about {progress.remaining_s:.0f} s left")
+    elif stage is not None and stage.remaining_s is not None:
+        details.append(f"about {stage.remaining_s:.0f} s left in this stage")
     return ", ".join(details)

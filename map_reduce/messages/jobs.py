@@ -33,6 +33,10 @@ ENDED = ("done", "failed", "cancelled")
 MAP_SHARE = 0.75
 """The share of a job's work that counts as done when all map tasks are done."""
 
+SOURCES_SHARE = 0.5
+"""The share of a pipeline's work that counts as done when its sources are read. The size of later
+stages is not known in advance, so each has an equal part of the rest."""
+
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
     """The distribution of ``count`` values: their sum, median and maximum."""
@@ -194,18 +198,28 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def fraction(self) -> float:
-        """The share of the work that is done, by bytes if they are known, otherwise by tasks. Each
-        stage of a pipeline counts the same."""
+        """The share of the work that is done, by bytes if they are known, otherwise by tasks."""
         if self.phase == "done":
             return 1.0
         if self.stages:
-            return sum(stage.fraction for stage in self.stages) / len(self.stages)
-        if self.input_bytes_total:  # tasks can be added, but not bytes
-            mapped = self.input_bytes_done / self.input_bytes_total
-        else:
-            mapped = self.map_tasks_done / max(1, self.map_tasks_total)
+            return self._pipeline_fraction
         reduced = self.reduce_tasks_done / max(1, self.reduce_tasks_total)
-        return min(1.0, mapped) * MAP_SHARE + reduced * (1 - MAP_SHARE)
+        return self.mapped_fraction * MAP_SHARE + reduced * (1 - MAP_SHARE)
+
+    @property
+    def mapped_fraction(self) -> float:
+        """The share of the input that is mapped."""
+        if self.input_bytes_total:  # tasks can be added, but not bytes
+            return min(1.0, self.input_bytes_done / self.input_bytes_total)
+        return min(1.0, self.map_tasks_done / max(1, self.map_tasks_total))
+
+    @property
+    def _pipeline_fraction(self) -> float:
+        fractions = [stage.fraction for stage in self.stages if stage.phase != "skipped"]
+        by_stages = sum(fractions) / max(1, len(fractions))
+        if len(self.stages) == 1 or not self.input_bytes_total:
+            return by_stages
+        return self.mapped_fraction * SOURCES_SHARE + by_stages * (1 - SOURCES_SHARE)
 
 
 class JobStatus(Response, frozen=True):

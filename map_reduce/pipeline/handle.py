@@ -40,6 +40,8 @@ class PipelineHandle(JobControl, Generic[T]):
     list.
     """
 
+    _PREVIEW_COLUMNS = ("item",)
+
     def __await__(self) -> Generator[Any, None, list[T]]:
         return awaiting.await_result(self).__await__()
 
@@ -143,10 +145,10 @@ class PipelineHandle(JobControl, Generic[T]):
         for keys, values in read_part_lists(part, self._access, self.id):
             yield from zip(keys, values, strict=True) if keys else values
 
-    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
+    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
         if self._results is not None:
-            return enumerate(self._results)
+            return zip(self._results)
         part = next((part for part in status.parts if part.records), None)
         if part is None or part.form or part.size_bytes > PREVIEW_BYTES_MAX:
             return ()
-        return list(islice(enumerate(self._read_part(part)), PREVIEW_ITEMS_MAX))
+        return list(islice(zip(self._read_part(part)), PREVIEW_ITEMS_MAX))

@@ -29,6 +29,7 @@ from map_reduce.execution.steps import StepLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 from map_reduce.pipeline import plan, steps
 from map_reduce.pipeline.plan import Feed, Operation, Output, PipelinePlan, PlannedStage
+from map_reduce.util.redaction import redact_links
 
 FUSED_MAX = 100
 """Fused operations call one another, so a stage is cut after this many."""
@@ -283,4 +284,4 @@ def _has_batches(feed: Feed) -> bool:
 
 
 def _name(*names: str) -> str:
-    return shortened(", ".join(names), NAME_CHARACTERS_MAX)
+    return shortened(redact_links(", ".join(names)), NAME_CHARACTERS_MAX)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
 from map_reduce.client.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
+from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -38,6 +39,7 @@ class JobInfo:
         ended_at_s: seconds since 1970, if known.
         kept: whether the cluster still has the job, and its results if it is done.
         waits_for: ``waiting_for`` as text, which tells if other nodes have these addresses now.
+        stages: the stages of a pipeline; other jobs have none.
     """
 
     id: str
@@ -51,6 +53,7 @@ class JobInfo:
     ended_at_s: float | None = None
     kept: bool = True
     waits_for: str = ""
+    stages: tuple[StageInfo, ...] = ()
 
 
 def list_cluster_jobs(access: Session) -> list[JobInfo]:
@@ -96,6 +99,7 @@ def merge_job_lines(
             _report(line, replicas),
             line.progress.elapsed_s,
             waits_for=format_missing_nodes(line.waiting_for, answering),
+            stages=list_stages(line.progress),
         )
         for line, master in latest_job_lines(lines)
     ]

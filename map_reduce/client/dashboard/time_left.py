@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from map_reduce.client.progress import current_stage, list_stages
 from map_reduce.messages import PaceMark, Progress
 
 ELAPSED_S_MIN = 1.0
@@ -25,6 +26,10 @@ REDUCE_TO_MAP = 1 / 3
 """Reducing takes at most about this share of the time of mapping; it is a guess."""
 
 
+STAGE_UNCERTAINTY = 1.5
+"""The factor by which the rest of a stage can differ from its pace so far."""
+
+
 def time_left(
     progress: Progress, marks: Sequence[PaceMark], reduced: float = 0.0
 ) -> tuple[float, float] | None:
@@ -33,7 +38,14 @@ def time_left(
 
     Both come from the pace of the whole phase and, in the map phase, from the latest pace.
     ``reduced``: the share of the reduce tasks' bytes that is done.
+
+    For a pipeline this is the time of its current stage, since the size of later ones is unknown.
     """
+    if (stage := current_stage(list_stages(progress))) is not None:
+        is_early = stage.elapsed_s < ELAPSED_S_MIN or stage.fraction < DONE_SHARE_MIN
+        if is_early or stage.remaining_s is None:
+            return None
+        return stage.remaining_s / STAGE_UNCERTAINTY, stage.remaining_s * STAGE_UNCERTAINTY
     now_s = progress.elapsed_s
     if progress.phase == "map":
         total, done = progress.input_bytes_total, progress.input_bytes_done

@@ -15,7 +15,8 @@ from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.dashboard.time_left import time_left
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.history.records import build_job_report
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import JobProgress, format_position
+from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
 from map_reduce.messages import (
     Failure,
     JobLine,
@@ -123,6 +124,7 @@ def job_page_view(
         "name": job.name,
         "state": progress.phase,
         "progress": _progress_view(progress),
+        "pipeline": _pipeline_view(JobProgress.of(progress)),
         "left": time_left(latest, current_timeline.marks if current_timeline else (), reduced),
         "master": str(status.master) if status and status.master else "",
         "masters": job.epoch,
@@ -137,7 +139,7 @@ def job_page_view(
         },
         "failure": None if job.failure is None else failure_view(job.failure),
         "report": msgspec.to_builtins(build_job_report(job, replicas)),
-        "explanation": explain_measured(figures, progress.phase, combines=None).as_dict(),
+        "explanation": explain_measured(figures, progress, combines=None).as_dict(),
         "timeline": None if current_timeline is None else timeline_view(current_timeline),
         "tasks": None if tasks is None else _tasks_view(tasks),
     }
@@ -150,6 +152,17 @@ def _progress_view(progress: Progress) -> JsonObject:
         "maps": (progress.map_tasks_done, progress.map_tasks_total),
         "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
         "attempts_failed": progress.attempts_failed,
+    }
+
+
+def _pipeline_view(progress: JobProgress) -> JsonObject | None:
+    if progress.stage is None:
+        return None
+    return {
+        "position": format_position(progress.stages),
+        "current": progress.stage.number,
+        "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
+        "rows": [(stage.state, format_stage_cells(stage)) for stage in progress.stages],
     }
 
 
@@ -215,6 +228,7 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
         "records": progress.records,
         "tasks": progress.tasks_total,
         "time_s": progress.elapsed_s,
+        "position": format_position(progress.stages),
         **more,
     }
 

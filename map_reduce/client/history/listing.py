@@ -25,6 +25,7 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
+from map_reduce.client.progress import format_position, list_stages
 from map_reduce.errors import (
     NoNodeError,
 )
@@ -54,6 +55,7 @@ def all_jobs(access: Session, past_max: float = math.inf) -> list[JobInfo]:
                 phase=ended.phase,
                 time_s=ended.time_s,
                 ended_at_s=ended.ended_at_s,
+                stages=ended.stages,
             )
         jobs.append(job)
     return jobs + [*past.values()][: None if past_max == math.inf else int(past_max)]
@@ -69,6 +71,7 @@ def _to_job_info(line: PastJobLine) -> JobInfo:
         time_s=job_duration_s(line),
         ended_at_s=line.ended_at_s,
         kept=False,
+        stages=list_stages(line.progress),
     )
 
 
@@ -114,18 +117,21 @@ def format_job_list(
 
 
 def _format_table(jobs: Sequence[JobInfo]) -> str:
+    positions = [format_position(job.stages) for job in jobs]
+    heading = "pipeline" if any(positions) else ""
+    width = max(map(len, [heading, *positions])) + 2 if heading else 0
     lines = [
-        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<20}{'state':<11}{'ended':<18}{'took':>8}"
-        f"  {'results':<9}master"
+        f"{'job':<{LISTED_ID_LENGTH + 2}}{'name':<20}{'state':<11}{heading.ljust(width)}"
+        f"{'ended':<18}{'took':>8}  {'results':<9}master"
     ]
-    for job in jobs:
+    for job, position in zip(jobs, positions, strict=True):
         ended = "" if job.ended_at_s is None else format_timestamp(job.ended_at_s)
         waits = f"  waits for {job.waits_for}" if job.waits_for else ""
         took = format_duration(job.time_s) if job.time_s else ""
         results = ("kept" if job.kept else "gone") if job.phase == "done" else ""
         lines.append(
             f"{job.id[:LISTED_ID_LENGTH]:<{LISTED_ID_LENGTH + 2}}{printable(job.name[:19]):<20}"
-            f"{format_phase(job.phase):<11}"
+            f"{format_phase(job.phase):<11}{position.ljust(width)}"
             f"{ended:<18}{took:>8}  {results:<9}{job.master or '-'}{waits}"
         )
     return "\n".join(lines)

@@ -30,13 +30,14 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import JobProgress, StageInfo
+from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.errors import (
     JobLostError,
     MapReduceError,
     NoNodeError,
 )
-from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Tally
+from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Progress, Tally
 from map_reduce.session.cluster import Session
 
 CANDIDATES_MAX = 1000
@@ -78,6 +79,7 @@ class JobRecord:
         error_text: the error, and what to do about it; "" if the job did not fail.
         output: the last lines that the failed task had written.
         report: the cost of the job.
+        stages: the stages of a pipeline; other jobs have none.
     """
 
     id: str
@@ -93,6 +95,8 @@ class JobRecord:
     error_text: str
     output: str
     report: JobReport
+    stages: tuple[StageInfo, ...] = ()
+    _progress: Progress = field(default=Progress(), repr=False)
     _failure: Failure | None = field(default=None, repr=False)
     _figures: Figures = field(default=Figures(), repr=False)
     _tally: Tally = field(default=Tally(), repr=False)
@@ -110,7 +114,7 @@ class JobRecord:
     def explain(self) -> Explanation:
         """Return how the job was cut, how much data it moved and how evenly."""
         stacks = self._tally.stacks
-        return explain_measured(self._figures, self.state, combines=None, stacks=stacks)
+        return explain_measured(self._figures, self._progress, combines=None, stacks=stacks)
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""
@@ -141,6 +145,8 @@ class JobRecord:
                 for skipped in self.skipped[:LEFT_OUT_SHOWN_MAX]
             ]
         lines = [f"{label:<11}{printable(text)}".rstrip() for label, text in rows]
+        if self.stages and self.state != "done":  # otherwise the explanation lists them
+            lines += ["", *format_stage_lines(self.stages)]
         if self.error_text:
             lines += ["", *map(printable, self.error_text.replace("\t", "    ").splitlines())]
         if self.output:
@@ -235,7 +241,7 @@ def _unknown_job_error(prefix: str) -> JobLostError:
 
 
 def _to_record(job: PastJob, replicas: int) -> JobRecord:
-    tally, failure = job.tally, job.failure
+    tally, failure, progress = job.tally, job.failure, JobProgress.of(job.progress)
     return JobRecord(
         id=job.job_id,
         name=job.name,
@@ -243,13 +249,15 @@ def _to_record(job: PastJob, replicas: int) -> JobRecord:
         submitted_at_s=job.submitted_at_s or None,
         ended_at_s=job.ended_at_s or None,
         time_s=job_duration_s(job),
-        progress=JobProgress.of(job.progress),
+        progress=progress,
         counters=dict(tally.counters),
         skipped=[Skipped(bad.where, bad.record, bad.error) for bad in tally.skipped],
         skipped_total=job.skipped,
         error_text="" if failure is None else f"{failure.kind}: {failure.message}",
         output="" if failure is None else failure.output,
         report=build_job_report(job, replicas),
+        stages=progress.stages,
+        _progress=job.progress,
         _failure=failure,
         _figures=job.figures,
         _tally=tally,

@@ -6,17 +6,22 @@ that reads the record builds the same entry.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
-from map_reduce.errors import ProtocolError
+from map_reduce.errors import ProtocolError, shortened
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState
-from map_reduce.messages import Failure, PastJob, Tally, Timeline
+from map_reduce.messages import Failure, PastJob, StageProgress, Tally, Timeline
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.records.lease import Lease
 from map_reduce.util.redaction import redact, redact_links
 
 PAST_BYTES_MAX = 32 << 10
 """The limit for one job; longer entries are shortened."""
+
+STAGE_NAME_CHARACTERS_MIN = 20
+"""Names of stages are cut to this length before other data is left out."""
 
 
 def redact_entry(job: PastJob) -> PastJob:
@@ -29,8 +34,9 @@ def redact_entry(job: PastJob) -> PastJob:
         replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
         for bad in job.tally.skipped
     )
+    stages = (replace(stage, name=redact_links(stage.name)) for stage in job.progress.stages)
     return replace(
-        job,
+        _with_stages(job, stages),
         name=redact_links(job.name),
         command=redact_links(job.command),
         failure=failure,
@@ -105,7 +111,11 @@ def decode_entry(line: bytes) -> PastJob:
 def _shorten(job: PastJob) -> PastJob:
     """Leave out some of the least useful data."""
     replace = msgspec.structs.replace
-    tally, failure = job.tally, job.failure
+    tally, failure, stages = job.tally, job.failure, job.progress.stages
+    name_length = max((len(stage.name) for stage in stages), default=0)
+    has_long_stages = len(msgspec.json.encode(stages)) > PAST_BYTES_MAX // 2
+    if has_long_stages and name_length > STAGE_NAME_CHARACTERS_MIN:
+        return _shorten_stages(job, max(name_length // 2, STAGE_NAME_CHARACTERS_MIN))
     if tally.stacks:
         fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
         return replace(job, tally=replace(tally, stacks=fewer_stacks))
@@ -120,9 +130,34 @@ def _shorten(job: PastJob) -> PastJob:
         return replace(job, failure=replace(failure, call=b""))
     if failure is not None and failure.output:
         return replace(job, failure=replace(failure, output=""))
+    if has_long_stages and name_length:
+        return _shorten_stages(job, name_length // 2)
+    if len(job.command) > PAST_BYTES_MAX // 8:  # a part of a command must not be run
+        return replace(job, command="")
     if failure is not None and len(failure.message) > len(job.name):
         half = failure.message[: len(failure.message) // 2]
         return replace(job, failure=Failure(failure.kind, half))
     if tally.counters:
         return replace(job, tally=Tally())
-    return replace(job, name=job.name[: len(job.name) // 2])
+    if job.name:
+        return replace(job, name=job.name[: len(job.name) // 2])
+    return _with_stages(replace(job, command="", failure=None), ())
+
+
+def _shorten_stages(job: PastJob, name_length: int) -> PastJob:
+    """Cut the names of the stages, and round their floats, which have many digits in JSON."""
+    stages = (
+        msgspec.structs.replace(
+            stage,
+            name=shortened(stage.name, name_length)[:name_length],
+            fraction=round(stage.fraction, 3),
+            elapsed_s=round(stage.elapsed_s, 3),
+        )
+        for stage in job.progress.stages
+    )
+    return _with_stages(job, stages)
+
+
+def _with_stages(job: PastJob, stages: Iterable[StageProgress]) -> PastJob:
+    replace = msgspec.structs.replace
+    return replace(job, progress=replace(job.progress, stages=tuple(stages)))

@@ -87,6 +87,9 @@ WRITE_S_MAX = 1.0
 
 DAY_S = 86400.0
 
+LISTED_STAGES_MAX = 2000
+"""A page of jobs ends after this many stages of pipelines, so that it fits into a message."""
+
 UNREAD_MAX = 1000
 """After this many added lines, the index is read from the files again."""
 
@@ -238,16 +241,18 @@ class History:
             at = bisect_left(self._order, (message.before_s, message.before_id))
             oldest_s = self._oldest_s
             entries: list[PastJobLine] = []
+            stages = 0
             for at_s, job_id in reversed(self._order[:at]):
                 if at_s < oldest_s:
                     break
                 if not job_id.startswith(message.beginning):
                     continue
-                if len(entries) == PAST_JOBS_MAX:
+                if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
                     return PastJobLines(tuple(entries), True, len(self._order))
                 line = self._line(job_id, files)
                 if line is not None and (entry := _decode(line, PastJobLine)) is not None:
                     entries.append(entry)
+                    stages += len(entry.progress.stages)
             return PastJobLines(tuple(entries), False, len(self._order))
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:

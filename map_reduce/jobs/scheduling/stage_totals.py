@@ -14,6 +14,7 @@ from map_reduce.messages import (
     Progress,
     Split,
     Spread,
+    Stage,
     StageProgress,
     count_split_records,
     get_split_bytes,
@@ -32,13 +33,14 @@ class InputSize(NamedTuple):
         return cls(sum(records for records, _ in sizes), sum(size for _, size in sizes))
 
 
-def summarize(name: str, progress: Progress, ending: JobEnd | None) -> StageProgress:
+def summarize(stage: Stage, progress: Progress, ending: JobEnd | None) -> StageProgress:
     """Describe a stage by its own progress, and by its end if it has ended."""
     tasks_total = progress.map_tasks_total + progress.reduce_tasks_total
+    only_maps = stage.is_map_only and progress.phase != "done"
     return StageProgress(
-        name,
+        stage.name,
         phase="skipped" if progress.phase == "done" and not tasks_total else progress.phase,
-        fraction=progress.fraction,
+        fraction=progress.mapped_fraction if only_maps else progress.fraction,
         tasks_done=progress.map_tasks_done + progress.reduce_tasks_done,
         tasks_total=tasks_total,
         records=progress.records,

@@ -143,7 +143,7 @@ class StageSequence:
         if self.is_last or ending.failure is not None:
             return None
         stage, samples = self._current, ledger.samples()
-        summary = stage_totals.summarize(stage.name, ending.progress, ending)
+        summary = stage_totals.summarize(stage, ending.progress, ending)
         is_wanted = any(
             self.number in read.broadcasts for later in self._stages for read in later.inputs
         )
@@ -175,7 +175,7 @@ class StageSequence:
             return current
         stages = (
             *(end.summary for end in self._ends),
-            stage_totals.summarize(self._current.name, current, ending),
+            stage_totals.summarize(self._current, current, ending),
             *(StageProgress(stage.name) for stage in self._stages[self.number :]),
         )
         earlier = self._ends[-1].progress if self._ends else Progress()

@@ -5,6 +5,7 @@ import { bars, curve, flame, timeline } from "./charts.js";
 
 export const ENDED = ["done", "failed", "cancelled"];
 const STATES = { map: "mapping", reduce: "reducing" };
+const IDLE = ["waiting", "skipped", "not run"];
 
 export const state = (name) => h("span", { class: `state ${name}` }, STATES[name] ?? name);
 
@@ -20,6 +21,7 @@ export function jobView(main, id, told, scale = null) {
     section("title", drawTitle, "div", { class: "title" }),
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("far", drawProgress),
+    section("stages", drawStages),
     section("timeline", drawTimeline),
     h("div", { class: "columns" }, section("pace", drawPace), section("partitions", drawPartitions)),
     section("slow", drawSlow),
@@ -38,7 +40,7 @@ export function jobView(main, id, told, scale = null) {
     const frame = innerWidth <= 760 ? 30 : 42; // the frame of a card
     const wide = Math.floor(whole - frame);
     if (wide < 100) return; // there is no layout yet
-    const { progress, report, tasks, explanation } = job;
+    const { progress, report, tasks, explanation, pipeline } = job;
     const over = ENDED.includes(job.state);
     let end = (!over && tasks?.now_ms) || (job.masters > 1 && lastMoment(job.timeline)) || progress.elapsed_s * 1000;
     if (scale) {
@@ -54,10 +56,11 @@ export function jobView(main, id, told, scale = null) {
     const values = {
       title: { id: job.id, name: job.name, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, waits: job.waiting_for },
       failure: job.failure && { failure: job.failure, command: job.command, id: job.id },
-      far: { state: job.state, progress, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
+      far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
+      stages: pipeline,
       timeline: job.timeline && { line: job.timeline, end, phase: job.state, wide, masters: job.masters },
       pace: points.length && { points, busy: job.timeline.hidden > 0 && job.timeline.marks.map((mark) => [mark[0], mark[4]]), end, half },
-      partitions: uneven && { sizes: tasks.partitions, per: tasks.per_bar, half, reduce: explanation.reduce_tasks },
+      partitions: uneven && { sizes: tasks.partitions, per: tasks.per_bar, half, reduce: explanation.reduce_tasks, stage: pipeline?.current },
       slow: !over && tasks?.slow.length && { slow: tasks.slow },
       cost: { report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
       profile: job.stacks?.length > 0 && { stacks: job.stacks, wide },
@@ -129,18 +132,37 @@ function drawFailure(about) {
   ];
 }
 
-function drawProgress({ state: phase, progress, left: span, tasks }) {
+function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && phase === "map" ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
   const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a master" : left(span);
+  const hasLaterStages = pipeline && pipeline.current < pipeline.rows.length;
+  const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
+  const position = pipeline?.position ?? [`map ${count(progress.maps[0])} of ${count(progress.maps[1])}`, progress.reduces[1] > 0 && ` · reduce ${count(progress.reduces[0])} of ${count(progress.reduces[1])}`];
   return [
-    h("div", { class: `far ${phase}`, role: "progressbar", "aria-label": "How far it is", "aria-valuenow": Math.round(progress.fraction * 100) },
-      h("span", {}, h("i", { "--part": Math.min(1, mapped) })), h("span", {}, h("i", { "--part": phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0) }))),
+    h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "How far it is", "aria-valuenow": Math.round(progress.fraction * 100) },
+      parts.map((done) => h("span", {}, h("i", { "--part": done })))),
     h("div", { class: "under" },
-      h("span", {}, `map ${count(progress.maps[0])} of ${count(progress.maps[1])}`, progress.reduces[1] > 0 && ` · reduce ${count(progress.reduces[0])} of ${count(progress.reduces[1])}`),
-      h("strong", {}, what)),
+      h("span", {}, position),
+      h("strong", {}, what, span && hasLaterStages && " in this stage")),
     tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "waits" : "wait"}: `, user(tasks.why)),
+  ];
+}
+
+function drawStages(pipeline) {
+  if (!pipeline) return [];
+  const { columns, rows } = pipeline;
+  const cell = (name, text, at) => {
+    const [column, isNumber] = columns[at];
+    if (column === "state") return h("td", {}, h("span", { class: `state ${name}` }, STATES[text] ?? text));
+    return h("td", { class: isNumber ? "n" : "wide" }, user(text));
+  };
+  return [
+    h("h2", {}, "Stages"),
+    h("div", { class: "scroll" }, h("table", { class: "stages" },
+      h("thead", {}, h("tr", {}, columns.map(([column, isNumber]) => h("th", { class: isNumber && "n" }, column)))),
+      h("tbody", {}, rows.map(([name, cells]) => h("tr", { class: IDLE.includes(name) && "idle" }, cells.map((text, at) => cell(name, text, at))))))),
   ];
 }
 
@@ -181,14 +203,14 @@ function drawPace(about) {
 
 function drawPartitions(about) {
   if (!about) return [];
-  const { sizes, per, half, reduce } = about;
+  const { sizes, per, half, reduce, stage } = about;
   const mean = sizes.reduce((sum, one) => sum + one, 0) / sizes.length;
   const skew = Math.max(...sizes) / mean;
   const name = (at) => (per > 1 ? `partitions ${at * per} to ${at * per + per - 1}` : `partition ${at}`);
   return [
-    h("h2", {}, "Partitions", h("small", {}, `the largest has ${skew.toFixed(1)} times the mean`)),
+    h("h2", {}, stage ? `Partitions of stage ${stage}` : "Partitions", h("small", {}, `the largest has ${skew.toFixed(1)} times the mean`)),
     bars(sizes, half, size, name),
-    reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} in the middle and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
+    !stage && reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} in the middle and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
   ];
 }
 

@@ -26,7 +26,7 @@ export function jobsView(main, told) {
 const list = (title) => ({ jobs, more }) => jobs.length > 0 && [
   h("h2", {}, title),
   h("ul", { class: "jobs" }, jobs.map((job) => h("li", {}, h("a", { href: `#/job/${job.id}`, "data-key": job.id },
-    h("b", {}, user(job.name), h("code", {}, job.id.slice(0, 8)), job.program && h("small", {}, "in ", user(job.program))),
+    h("b", {}, user(job.name), h("code", {}, job.id.slice(0, 8)), (job.position || job.program) && h("small", {}, job.position, job.program && [job.position ? ", in " : "in ", user(job.program)])),
     state(job.state),
     ENDED.includes(job.state)
       ? h("span", { class: "n" }, job.ended_at_s ? clock(job.ended_at_s) : many(job.tasks, "task"))
